@@ -162,16 +162,17 @@ async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: Li
         claimed.extend(digests)
 
     await trees.receive(BASE, archive({"f": b"text"}))
-    stored = await trees.store(BASE, None, claim)
-    assert claimed == [stored.imported.blob.digest]
-    assert stored.layer == await storage.layers.lookup(stored.layer.chain_id)
-    assert await trees.read((stored.layer.chain_id,), ["f"]) == {"f": b"text"}
-    assert await trees.store(BASE, None, claim) == stored
+    packed = await trees.pack(BASE, claim)
+    stored = await trees.store(BASE, packed, None)
+    assert claimed == [packed.blob.digest]
+    assert stored == await storage.layers.lookup(stored.chain_id)
+    assert await trees.read((stored.chain_id,), ["f"]) == {"f": b"text"}
+    assert await trees.store(BASE, packed, None) == stored
     await trees.discard(BASE)
-    assert await trees.read((stored.layer.chain_id,), ["f"]) == {"f": b"text"}
+    assert await trees.read((stored.chain_id,), ["f"]) == {"f": b"text"}
     await trees.write(STEP, {})
-    empty = await trees.store(STEP, stored.layer.chain_id, claim)
-    assert empty.layer.size == 0 and empty.layer.diff_id == EMPTY_TAR
+    empty = await trees.store(STEP, await trees.pack(STEP, claim), stored.chain_id)
+    assert empty.size == 0 and empty.diff_id == EMPTY_TAR
 
 
 async def test_a_process_has_a_part_to_write_in(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:

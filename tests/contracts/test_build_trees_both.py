@@ -72,6 +72,8 @@ async def test_equal_parts_are_equal_layers(trees: BuildTrees) -> None:
 
     for part in (BASE, STEP):
         await trees.write(part, {"f": b"text"}, mtime_ns=10**18)
-    first, second = await trees.store(BASE, None, claim), await trees.store(STEP, None, claim)
-    assert first == second and claimed == [first.imported.blob.digest] * 2
-    assert (await trees.store(STEP, first.layer.chain_id, claim)).layer.chain_id != first.layer.chain_id
+    first, second = await trees.pack(BASE, claim), await trees.pack(STEP, claim)
+    assert first == second and claimed == [first.blob.digest] * 2
+    layer = await trees.store(BASE, first, None)
+    assert layer == await trees.store(STEP, second, None)
+    assert (await trees.store(STEP, second, layer.chain_id)).chain_id != layer.chain_id

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -13,11 +14,17 @@ import trio.testing
 
 from engine.aggregates.container.lifecycle import Status
 from engine.errors import PortError
+from engine.planning.build_requests import ArchiveBuild
+from tests.reactors.images.test_cancelled import ignore
+from tests.reactors.images.test_pull import once
 from tests.simulation.checkers import settled
 from tests.simulation.faults import Faults, SimulatedClock
 from tests.simulation.lives import IMAGE, Answer, Cut, Lives
 from tests.simulation.machine import Behaviour, Machine
 from tests.simulation.simulation import MEMORY, determined
+from tests.support.cancelling import cancel_everywhere
+from tests.support.images import layer_of
+from tests.support.served_engine import CAUSE
 
 
 class World:
@@ -440,5 +447,20 @@ def test_a_start_by_hand_leaves_a_restart_to_the_policy_and_a_restart_begins_ane
         await trio.sleep(0.05)
         assert (world.state("web").restart_count, world.state("web").restart_delay_ms) == (1, 100)
         await world.ask("DELETE", "/containers/web?force=1", status=204)
+
+    play(tmp_path, story)
+
+
+def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp_path: Path) -> None:
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nRUN {json.dumps(Behaviour(after_s=0.01).words)}\n".encode()})
+    wish = ArchiveBuild(options={"filename": "Dockerfile", "no-cache": ""})
+
+    async def story(world: World) -> None:
+        await world.ask("GET", "/networks", status=200)
+        assert world.lives.engine is not None
+        builds = world.lives.engine._reactors.builds
+        assert (
+            await cancel_everywhere(lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.at_rest) > 8
+        )
 
     play(tmp_path, story)

@@ -322,6 +322,8 @@ async def running_engine(
         layers=storage.layers,
         blobs=storage.blobs,
         archives=storage.archives,
+        build_trees=storage.build_trees,
+        repositories=None,
     )
     async with application.running():
         reactor_context = ReactorContext(
@@ -331,7 +333,7 @@ async def running_engine(
             clock=SystemClock(),
             entropy=SystemEntropy(),
             ports=ports,
-            host_profile=mock.Mock(platform=HOST),
+            host_profile=mock.Mock(platform=HOST, rules=RuleFacts(cpus=frozenset({0}))),
             config=config,
             engine_id="host",
         )

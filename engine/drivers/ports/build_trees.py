@@ -71,13 +71,6 @@ class NewFile(msgspec.Struct, frozen=True, kw_only=True):
     mtime_ns: int = 0
 
 
-class StoredLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """A part as a layer of an image: its blob, and the layer that was made from it."""
-
-    imported: ImportedLayer
-    layer: Layer
-
-
 class BuildTrees(Protocol):
     """A method that fails or is cancelled while making a part leaves nothing of it."""
 
@@ -175,9 +168,9 @@ class BuildTrees(Protocol):
         """Return the blob of a part, which is made only once. Several parts may be packed concurrently."""
         ...
 
-    async def store(self, part: Part, parent: ChainID | None, claim: Claim) -> StoredLayer:
-        """Store a part as a layer on top of `parent`, with its blob. They are in the layer store and the blob store,
-        and are removed there. The part is unchanged."""
+    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+        """Store a part in the layer store, on top of `parent`. imported: from `pack`. The caller holds the layer
+        first, because it may exist although this call is cancelled. The part is unchanged."""
         ...
 
     async def has(self, tree: Tree) -> bool: ...

@@ -105,16 +105,10 @@ class Exporters:
                     nursery.start_soon(pack, part, name=f"pack {part[:12]}")
 
     async def _stored(self, part: str, parent: ChainID | None, hold: Hold) -> ImageLayer:
-        stored = await self._trees.store(part, parent, hold.add)
-        await hold.add(layers=(stored.layer.chain_id,))
-        if await self._layers.lookup(stored.layer.chain_id) is None:  # a removal came before the hold
-            stored = await self._trees.store(part, parent, hold.add)
-        return ImageLayer(
-            diff_id=stored.layer.diff_id,
-            chain_id=stored.layer.chain_id,
-            blob=stored.imported.blob,
-            size=stored.layer.size,
-        )
+        packed = await self._trees.pack(part, hold.add)
+        await hold.add(layers=(chain_id_of(parent, packed.diff_id),))
+        layer = await self._trees.store(part, packed, parent)
+        return ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=packed.blob, size=layer.size)
 
     async def _known(self, chain_id: ChainID, parent: ChainID | None, hold: Hold) -> ImageLayer:
         """Return the layer of an existing image, which the build holds."""

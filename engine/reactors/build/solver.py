@@ -314,7 +314,8 @@ class Solver:
         network = network_of(vertex.operation, task.network)
         begin = BeginStep(build_id=build.build_id, at=begun, part=parts.first, step_key=step.key, name=step.name)
         needs = self._processes.needs(parts.first, network)
-        await self._context.application.execute(begin, *needs, cause=build.cause)
+        with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
+            await self._context.application.execute(begin, *needs, cause=build.cause)
 
         def on_output(stream: int, data: bytes) -> None:
             output = Output(vertex=vertex.digest, stream=stream, data=data, at=self._context.clock.now_ns())

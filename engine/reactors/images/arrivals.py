@@ -1,7 +1,7 @@
-"""Keeps new blobs that belong to no image yet, and discards them if no image uses them.
+"""Keeps new blobs and layers that belong to no image yet, and discards them if no image uses them.
 
-Loads, imports, commits and pushes bring blobs that could not be leased before. Their ports claim each blob before they
-look for it in the store.
+Loads, imports, commits, builds and pushes bring content that could not be leased before. Each blob and layer is held
+before it is looked for or made, so the hold knows everything that a failure or a cancellation can leave.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ class Arrivals:
     def __init__(self, context: ReactorContext, holds: Holds, discards: Discards) -> None:
         self._context = context
         self._blobs = context.ports.blobs
+        self._layers = context.ports.layers
         self._holds = holds
         self._discards = discards
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[Hold]:
-        """Yield a hold for new blobs. After the block, those that no image uses are discarded."""
+        """Yield a hold for new content. After the block, the content that no image uses is discarded."""
         async with self._holds.hold() as hold:
             try:
                 yield hold
@@ -36,7 +37,7 @@ class Arrivals:
 
     async def _discard_unused(self, hold: Hold) -> None:
         async with self._holds.lock:
-            needed, _ = used(self._context)
+            needed, stacked = used(self._context)
             spare = [
                 digest
                 for digest in dict.fromkeys(hold.blobs)
@@ -44,4 +45,11 @@ class Arrivals:
                 and not self._holds.spare_blob(digest, besides=hold)
                 and await self._blobs.has(digest)
             ]
-            await self._discards.discard("it came, and no image was made of it", spare)
+            layers = [
+                chain_id
+                for chain_id in reversed(dict.fromkeys(hold.layers))
+                if chain_id not in stacked
+                and not self._holds.spare_layer(chain_id, besides=hold)
+                and await self._layers.lookup(chain_id) is not None
+            ]
+            await self._discards.discard("it came, and no image was made of it", spare, layers)

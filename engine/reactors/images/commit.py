@@ -72,7 +72,8 @@ class Commits:
             reference=str(request.reference or ""),
             pause=request.pause,
         )
-        begun = await self._context.application.execute(begin, cause=cause)
+        with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
+            begun = await self._context.application.execute(begin, cause=cause)
         reactor = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
         try:
             await self._frozen(state)

@@ -72,8 +72,8 @@ class Holds:
         """Return whether an unused blob must be kept because it is held by others than `besides`."""
         return self._spare(f"blob {digest}", besides.blobs.count(digest) if besides is not None else 0)
 
-    def spare_layer(self, chain_id: ChainID) -> bool:
-        return self._spare(f"layer {chain_id}", 0)
+    def spare_layer(self, chain_id: ChainID, besides: Hold | None = None) -> bool:
+        return self._spare(f"layer {chain_id}", besides.layers.count(chain_id) if besides is not None else 0)
 
     def _spare(self, key: str, own: int) -> bool:
         held = self.counts[key] > own

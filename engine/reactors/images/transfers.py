@@ -49,7 +49,8 @@ async def recorded_transfer(
     raised. kept: whether its leased content survives a failure; it always survives a crash."""
     transfer_id = context.entropy.hex_id()
     begin = BeginTransfer(transfer_id=transfer_id, at=context.clock.now_ns(), kind=kind, reference=reference)
-    begun = await context.application.execute(begin, cause=cause)
+    with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
+        begun = await context.application.execute(begin, cause=cause)
     own = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
     try:
         yield Transfer(context, transfer_id, own)

@@ -16,7 +16,7 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build.keys import Selection
 from engine.build.operations import Copy, FileAction
-from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, StoredLayer, Tree
+from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
 from engine.errors import Fault, PortError
@@ -121,12 +121,8 @@ class SimulatedBuildTrees(Port):
         blob = Descriptor(media_type="application/vnd.oci.image.layer.v1.tar", digest=digest, size=len(body))
         return ImportedLayer(diff_id=DiffID(digest), blob=blob)
 
-    async def store(self, part: Part, parent: ChainID | None, claim: Claim) -> StoredLayer:
-        packed = await self.pack(part, claim)
-        chain_id = chain_id_of(parent, packed.diff_id)
-        return StoredLayer(
-            imported=packed, layer=Layer(chain_id=chain_id, diff_id=packed.diff_id, size=packed.blob.size)
-        )
+    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+        return Layer(chain_id=chain_id_of(parent, imported.diff_id), diff_id=imported.diff_id, size=imported.blob.size)
 
     async def has(self, tree: Tree) -> bool:
         return all(part.startswith("sha256:") or part in self.machine.parts for part in tree)

@@ -42,9 +42,9 @@ from engine.drivers.linux.storage.rootfs import make_init_layer
 from engine.drivers.linux.storage.stubs import remove_stubs
 from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, StoredLayer, Tree
+from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
 from engine.drivers.ports.runtime import RootFilesystem
-from engine.drivers.ports.storage import Claim, ImportedLayer, Progress
+from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
 from engine.errors import Fault, PortError
 
 MEMORY = "/dev/shm"
@@ -251,13 +251,12 @@ class LinuxBuildTrees:
         found = await self._run("read_tree", given)
         return {path: base64.b64decode(one["data"]) for path, one in zip(paths, found, strict=True) if not one["error"]}
 
-    async def store(self, part: Part, parent: ChainID | None, claim: Claim) -> StoredLayer:
+    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
         source = f"{self._places.built(part)}/diff"
-        imported = await self.pack(part, claim)
         chain_id = chain_id_of(parent, imported.diff_id)
         known = await self._layers.lookup(chain_id)
         if known is not None:
-            return StoredLayer(imported=imported, layer=known)
+            return known
         with as_port_error("store layer"):
             directory = self._places.new_temporary("layer")
             os.makedirs(f"{directory}/diff", DIRECTORY_MODE)
@@ -267,10 +266,9 @@ class LinuxBuildTrees:
                 chain_id=chain_id, diff_id=imported.diff_id, parent=parent, size=size, entries=0,
                 blob=imported.blob.digest, media_type=imported.blob.media_type, boot=boot_id(),
             )  # fmt: skip
-            layer = await self._layers.install(directory, meta)
+            return await self._layers.install(directory, meta)
         finally:
             self._places.discard(directory)
-        return StoredLayer(imported=imported, layer=layer)
 
     async def pack(self, part: Part, claim: Claim) -> ImportedLayer:
         """The blob is recorded beside the part."""
