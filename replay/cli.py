@@ -26,7 +26,7 @@ from engine.printable import printable, printable_json
 from replay import integrity, publish, render, tables, why_verb
 from replay.arguments import Verbs
 from replay.blame import Life, PredicateError, bisect, blame, lives, predicate
-from replay.diff import compare, living_states
+from replay.diff import between
 from replay.find_log import find_log
 from replay.fork import question as fork
 from replay.fork.options import WishError
@@ -46,7 +46,7 @@ EXAMPLES = """\
 examples:
   replay why                      what went wrong?
   replay why web                  why did it end, and who did that?
-  replay log --since 03:00        all events since 3 o'clock
+  replay log --since 03:00        what happened since 3 o'clock
   replay at 'yesterday 14:30' ps  what was running then?
   replay report                   a page for the browser
 
@@ -108,6 +108,7 @@ def _log(question: Question) -> int:
         actor=arguments.actor,
         correlation=arguments.correlation,
         name=arguments.name,
+        brief=not (arguments.all or arguments.json or arguments.name or arguments.correlation),
         first=first,
         last=last,
     )
@@ -133,8 +134,10 @@ def _stream(question: Question, word: str) -> str:
 def _tell(question: Question, recorded: Recorded, names: Labeller) -> None:
     if question.arguments.json:
         sys.stdout.write(printable_json(json.dumps(record(recorded), ensure_ascii=False)) + "\n")
-    else:
+    elif question.arguments.all:
         render.log_line(question.out, recorded, names)
+    else:
+        render.brief_line(question.out, recorded, names, LocalTime(question.clock.now_ns()))
 
 
 def _follow(question: Question, wanted: Filter, position: int) -> None:
@@ -153,9 +156,9 @@ def _follow(question: Question, wanted: Filter, position: int) -> None:
 
 
 def _show(question: Question) -> int:
-    world = question.world()
-    stream = world.find(question.arguments.object)
+    stream = _stream(question, question.arguments.object)
     history = list(question.reader.history(stream))
+    world = World({decider.name: decider for decider in EVERY_DECIDER}).advance(history)
     state = plain(world.states[stream])
     status = "ended" if world.ended(stream) else str(state.get("status", ""))
     if question.arguments.json:
@@ -210,17 +213,15 @@ def _diff(question: Question) -> int:
     if first.position > second.position:
         return _complain(f"{arguments.before} comes after {arguments.after}", UNREADABLE)
     kinds = None if arguments.all else DIFF_KINDS
-    world = question.world(first.position)
-    before = living_states(world, kinds)
-    world.advance(reader.events(after=first.position, upto=second.position))
-    found = compare(before, living_states(world, kinds), world)
+    deciders = [each for each in EVERY_DECIDER if kinds is None or each.name in kinds]
+    found = between(living_at(reader, deciders, first.position), living_at(reader, deciders, second.position))
     question.print_json([plain(change) for change in found]) if arguments.json else render.changes(question.out, found)
     return OK
 
 
 def _lives(question: Question) -> Iterator[Life]:
     """Return the states of the requested object, from its first event on."""
-    stream = question.world(tolerant=True).find(question.arguments.object)
+    stream = _stream(question, question.arguments.object)
     decider = next(decider for decider in EVERY_DECIDER if decider.name == stream.partition(":")[0])
     return lives(decider, question.reader.history(stream))
 
@@ -244,7 +245,7 @@ def _bisect(question: Question) -> int:
     if question.arguments.json:
         question.print_json({"event": record(found.recorded), "state": found.state})
     else:
-        render.log_line(question.out, found.recorded, question.world(found.recorded.position, tolerant=True))
+        render.log_line(question.out, found.recorded, Labels(question.reader))
     return OK
 
 
@@ -307,8 +308,9 @@ def parser() -> argparse.ArgumentParser:
 
 def _add_log(verbs: Verbs) -> None:
     examples = "log web\nlog --since 'last night' --until 'last night'\nlog -n 20 -f\nlog --actor carol --since today"
-    verb = verbs.add("log", "all events, one per line", question=_log, examples=examples, moments=True)
+    verb = verbs.add("log", "what happened, one event per line", question=_log, examples=examples, moments=True)
     verb.add_argument("word", nargs="?", default="", metavar="OBJECT", help="a name, an id, or its beginning")
+    verb.add_argument("-a", "--all", action="store_true", help="also the engine's bookkeeping, with positions and ids")
     verb.add_argument("--object", default="", metavar="OBJECT", help="the same as the argument")
     verb.add_argument("--actor", default="", metavar="TEXT", help="only events by this person or program: carol, uid=0")
     verb.add_argument("--correlation", default="", metavar="ID", help="only the results of one request")

@@ -37,6 +37,12 @@ def living_states(world: World, kinds: frozenset[str] | None) -> dict[str, Any]:
     }
 
 
+def between(before: World, after: World) -> list[Change]:
+    """Return the changes from one world to a later one, which learns the names of the earlier one."""
+    after.names = {**before.names, **after.names}
+    return compare(living_states(before, None), living_states(after, None), after)
+
+
 def compare(before: dict[str, Any], after: dict[str, Any], world: World) -> list[Change]:
     """`world` is only used for names."""
     changes = []

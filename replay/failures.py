@@ -19,11 +19,14 @@ from replay.endings import Wording
 from replay.host_news import Log, news_among
 from replay.local_time import LocalTime
 from replay.people import as_sentences
+from replay.refusals import refused
 from replay.runs import LONG_RUN_NS, Past, Run, asked_to_end, past_of
 from replay.verdicts import Verdict, earlier_restarts, verdict
 
 FAILURES_MAX = 50
 """The newest failures are reported."""
+REFUSALS_MAX = 10
+"""Refused clients must not push the failures of containers out of the list."""
 CONTAINERS_MAX = 200
 NAMES_MAX = 8
 _TROUBLES = c.ContainerExited | c.ContainerStartFailed | c.ContainerHealthReported | c.ContainerOutOfMemory
@@ -69,7 +72,15 @@ def failures(
     for position, failure in host.items():
         names = taken_along.get(position, [])
         found[position] = replace(failure, text=f"{failure.text}.{_with_it(names)}")
+    found.update((each.position, each) for each in _refused(events))
     return tuple(sorted(found.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
+
+
+def _refused(events: Sequence[Recorded]) -> Iterator[Failure]:
+    for each in refused(events)[-REFUSALS_MAX:]:
+        first, last = each.first, each.last
+        text = each.sentence(LocalTime(last.time_ns, yesterday=False))
+        yield Failure(position=last.position, time_ms=last.time_ns / 1e6, since_ms=first.time_ns / 1e6, text=text)
 
 
 def _first_failure(past: Past, told: Verdict) -> int:

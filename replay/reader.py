@@ -85,21 +85,30 @@ class LogReader:
         self._connection = None
 
     @property
+    def is_of_cluster(self) -> bool:
+        """Whether this is the log of a cluster, and not a node's own."""
+        return any(self._query("SELECT 1 FROM sqlite_master WHERE name='raft_state'"))
+
+    @property
     def head(self) -> int:
         """The last position; 0 for an empty log. In a cluster's log, the last one that this manager has recorded as
         committed, because later ones may be replaced."""
-        if any(self._query("SELECT 1 FROM sqlite_master WHERE name='raft_state'")):
+        if self.is_of_cluster:
             return int(next(self._query(COMMITTED), (0,))[0])
         return int(next(self._query("SELECT MAX(rowid) FROM stored_events"))[0] or self.archive.floor)
 
     def events(
-        self, *, after: int = 0, upto: int | None = None, kinds: Collection[str] | None = None
+        self, *, after: int = 0, upto: int | None = None, kinds: Collection[str] | None = None, mentioning: str = ""
     ) -> Iterator[Recorded]:
-        """Yield events after a position, in order, up to and including another one. kinds: only of these aggregates."""
+        """Yield events after a position, in order, up to and including another one. kinds: only of these aggregates.
+        mentioning: only those of this stream, or with its key in their bytes."""
         last = upto if upto is not None else self.head
         rows = self.rows(after=after, upto=last)
         if kinds is not None:
             rows = (row for row in rows if row[1].partition(":")[0] in kinds)
+        if mentioning:
+            key = mentioning.partition(":")[2].encode()
+            rows = (row for row in rows if row[1] == mentioning or key in row[4])
         yield from map(self._recorded, rows)
 
     def rows(self, *, after: int, upto: int) -> Iterator[Row]:

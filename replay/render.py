@@ -17,12 +17,13 @@ from rich.tree import Tree
 
 from engine.aggregates.decider import Recorded
 from engine.printable import printable, printable_json
-from replay import words
+from replay import brief, words
 from replay.blame import Blamed
 from replay.diff import Change
 from replay.failures import Failure
 from replay.labels import Labeller
 from replay.local_time import LocalTime
+from replay.people import is_person, person
 from replay.rebuilt import Rebuilt
 from replay.signed_heads import Head
 from replay.stats import Stats
@@ -35,6 +36,7 @@ if TYPE_CHECKING:  # it imports half of the engine, and most commands do not nee
 
 _MARKS = {"added": "[green]+[/]", "removed": "[red]-[/]", "changed": "[yellow]~[/]"}
 COLUMN_GAP = 3
+LABEL_WIDTH = 18
 FACT_WIDTH = len("shortly before")
 PIPE_WIDTH = 240
 """The width if the output is not a terminal. Nothing is cut off."""
@@ -62,6 +64,19 @@ def log_line(out: Console, recorded: Recorded, names: Labeller) -> None:
         f"[cyan]{escape(names.label(recorded.stream))}[/]  {escape(words.sentence(recorded))}  "
         f"[dim]{escape(words.actor(recorded.cause.actor))}[/]"
     )
+
+
+def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime) -> None:
+    """Print an event with a person's name, and without ids where there are names."""
+    actor = recorded.cause.actor
+    label = with_short_ids(names.label(recorded.stream)).removeprefix("container ").partition(" (")[0]
+    line = Text.assemble(
+        (f"{times.mark(recorded.time_ns)}  ", "dim"),
+        (f"{printable(label):<{LABEL_WIDTH}}  ", "cyan"),
+        printable(brief.sentence(recorded)),
+        (f"  by {printable(person(actor))}" if is_person(actor) else "", "bold"),
+    )
+    out.print(line) if out.is_terminal else out.file.write(f"{line.plain}\n")
 
 
 def table(out: Console, content: Table) -> None:

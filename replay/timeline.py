@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Recorded
+from replay.brief import is_notable
 from replay.reader import LogReader, UnknownEvent, name_of
 
 SAME_REQUEST = 100
@@ -20,12 +21,14 @@ SAME_REQUEST = 100
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """All given conditions must hold. stream: one object. actor: a part of the actor's text. name: a shell pattern for
-    the stored name (`container.*`). first, last: positions, inclusive; last=None is the end."""
+    the stored name (`container.*`). first, last: positions, inclusive; last=None is the end. brief: only notable
+    events."""
 
     stream: str = ""
     actor: str = ""
     correlation: str = ""
     name: str = ""
+    brief: bool = False
     first: int = 1
     last: int | None = None
 
@@ -34,6 +37,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
             (not self.actor or self.actor in recorded.cause.actor)
             and (not self.correlation or recorded.cause.correlation == self.correlation)
             and (not self.name or fnmatch.fnmatchcase(name_of(recorded.event), self.name))
+            and (not self.brief or is_notable(recorded))
             and (not self.stream or concerns(recorded, self.stream))
         )
 
@@ -59,7 +63,7 @@ def timeline(reader: LogReader, wanted: Filter, *, limit: int = 0) -> Iterator[R
         created = next(reader.history(wanted.stream), None)
         wanted = replace(wanted, first=max(wanted.first, (created.position if created else 1) - SAME_REQUEST))
     if not limit:
-        events = reader.events(after=wanted.first - 1, upto=last)
+        events = reader.events(after=wanted.first - 1, upto=last, mentioning=wanted.stream)
         yield from (recorded for recorded in events if wanted.matches(recorded))
         return
     newest: list[Recorded] = []

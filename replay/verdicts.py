@@ -53,8 +53,13 @@ def verdict(past: Past, news: News, network_name: Callable[[str], str], say: Wor
     stop = _stop_while_waiting(run)
     if stop is not None:
         who, when = person(stop.cause.actor), say.times.at(stop.time_ns)
-        text = f"{who} stopped {say.name} {when} while it waited to be started again. Before, {text}"
+        text = f"{who} stopped {say.name} {when} while it waited to be started again. Before, {_lowered(text)}"
     return Verdict(text=text, at=ended.at, position=run.end.position, failure=ended.failure, with_host=ended.with_host)
+
+
+def _lowered(sentence: str) -> str:
+    """Make a sentence the second half of another. A name at its beginning keeps its case."""
+    return sentence[0].lower() + sentence[1:] if sentence.startswith(("The ", "A ", "Something ")) else sentence
 
 
 def _stop_while_waiting(run: Run) -> Recorded | None:
@@ -170,6 +175,8 @@ def _healthy(past: Past, run: Run, news: News, say: Wording) -> Verdict:
             "restarted" if isinstance(request.event, c.ContainerStartRequested) and request.event.restart else "started"
         )
         text = f"{name} {say.running(since)}; {person(request.cause.actor)} {verb} it."
+        if before is not None and before.end is not None:
+            text += f" Before, {_lowered(ending(before, news(before.end.position), say).text)}"
         return Verdict(text=text, at=request.time_ns, position=request.position)
     ended = ending(before, news(before.end.position), say)
     asked = asked_to_end(before)

@@ -14,7 +14,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replay import render
+from engine.aggregates.refusal import RequestRefused
+from replay import refusals, render
 from replay.arguments import Verbs
 from replay.failures import failures
 from replay.labels import Labels
@@ -63,11 +64,7 @@ def _why(question: Question) -> int:
     if arguments.since:
         raise MomentError("--since is for `replay why` without an object")
     times = LocalTime(question.clock.now_ns())
-    stream = find_stream(reader, arguments.object)
-    if stream is None:
-        told = _story(question, question.world(), arguments.object, times)
-    else:
-        told = _of_stream(question, stream, times)
+    told = _with_refusals(question, arguments.object, times)
     if (arguments.all or arguments.json) and not told.steps:
         told = replace(told, steps=steps(tuple(timeline(reader, Filter(stream=told.stream)))))
     if arguments.json:
@@ -77,6 +74,24 @@ def _why(question: Question) -> int:
     if arguments.all:
         render.steps(question.out, told, Labels(reader))
     return 0
+
+
+def _with_refusals(question: Question, word: str, times: LocalTime) -> Story:
+    """Explain an object, with the latest refused request that named it. That may be all that the log has of a name."""
+    reader, name = question.reader, word.removeprefix("/")
+    lately = reader.events(after=max(0, reader.head - LATELY_EVENTS_MAX), kinds=("refusal",))
+    named = (one for one in lately if isinstance(one.event, RequestRefused) and one.event.refusal.subject == name)
+    first = next(named, None)
+    since = reader.events(after=first.position - 1, kinds=refusals.KINDS) if first else ()
+    latest = next((each for each in reversed(refusals.refused(since)) if each.refusal.subject == name), None)
+    try:
+        stream = find_stream(reader, word)
+        told = _of_stream(question, stream, times) if stream else _story(question, question.world(), word, times)
+    except NotFoundError:
+        if latest is None:
+            raise
+        return Story(stream=latest.last.stream, label=name, verdict=latest.sentence(times), failure=True)
+    return replace(told, facts=(("refused", latest.sentence(times)), *told.facts)) if latest else told
 
 
 def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tuple[tuple[str, str], ...]:

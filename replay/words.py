@@ -13,11 +13,13 @@ from engine.aggregates import content, daemon, drift, image, names, network, por
 from engine.aggregates import exec as x
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
+from engine.aggregates.refusal import RequestRefused
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import short
 from replay.people import PEER
 from replay.reader import name_of
-from replay.to_plain import clock_time, human_duration, payload
+from replay.refusals import attempt, reason
+from replay.to_plain import clock_time, human_duration, payload, plain
 from replay.world import familiar
 
 VALUE_LENGTH_MAX = 60
@@ -70,6 +72,10 @@ def _of_container(event: Event) -> str:
         case c.ContainerExited():
             how = ", which was not observed" if event.lost else ", out of memory" if event.oom_killed else ""
             return f"exited with {exit_words(event.exit_code)}{how}"
+        case c.ContainerOutOfMemory():
+            return "out of memory: the kernel killed a process in it"
+        case c.ContainerUpdated():
+            return f"updated: {_settings(event)}"
         case c.ContainerStopped():
             return "stopped, as asked" + (", to start again" if event.restart else "")
         case c.ContainerRestartScheduled():
@@ -159,6 +165,8 @@ def _of_engine(event: Event) -> str:
             down = "; the host had gone down" if event.crashed and event.rebooted else ""
             booted = "; the host had booted" if event.rebooted and not event.crashed else ""
             return f"version {event.version} started{crashed}{upgraded}{down}{booted}"
+        case RequestRefused(refusal=refusal):
+            return f"{attempt(refusal)}: {reason(refusal)}"
         case daemon.DaemonStopped():
             return "stopped"
         case daemon.DaemonRecovered():
@@ -193,6 +201,13 @@ def _of_any(event: Event) -> str:
     verb = name_of(event).partition(".")[2]
     said = ", ".join(f"{key} {_brief(value)}" for key, value in payload(event).items() if key != "at")
     return verb.replace("_", " ") + (f": {said}" if said else "")
+
+
+def _settings(event: c.ContainerUpdated) -> str:
+    """Return the values that are set after an update: `Memory 67108864, restart always`."""
+    told = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
+    policy = event.restart_policy
+    return ", ".join(told + ([f"restart {policy.name}"] if policy and policy.name else []))
 
 
 def _brief(value: object) -> str:

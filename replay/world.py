@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER_DECIDERS
 from engine.aggregates.config import ConfigState
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded
@@ -24,8 +25,8 @@ from replay.reader import LogReader, UnknownEvent
 PEOPLE_KINDS = ("container", "image", "network", "volume", "exec", "node", "secret", "config")
 """Aggregates whose objects users name, in the order of the search. The others are ledgers."""
 
-SINGLE = {"daemon": "engine", "drift": "host"}
-"""Aggregates with a single object, and its name for users."""
+SINGLE = {"daemon": "engine", "drift": "host", "refusal": "a client"}
+"""Aggregates whose objects users do not tell apart, and their name for users."""
 
 
 class NotFoundError(LookupError):
@@ -121,7 +122,9 @@ def world_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int,
 def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> World:
     """Like `world_at`, but only with these aggregates, and with objects that existed then (or ended after the last
     state snapshot before), so that earlier events need not be folded. Names are those at that moment."""
-    living = states.living_at(reader.archive, deciders, position)
+    # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
+    own = CLUSTER_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
+    living = states.living_at(reader.archive, [each for each in deciders if each in own], position)
     world = World({decider.name: decider for decider in deciders})
     world.states = living.states
     world.names = {stream: dict.fromkeys(names_of(state)) for stream, state in living.states.items()}

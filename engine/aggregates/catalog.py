@@ -22,6 +22,7 @@ from engine.aggregates import (
     node,
     ports,
     prune,
+    refusal,
     secret,
     segment,
     transfer,
@@ -47,6 +48,7 @@ NETWORK = network.DECIDER
 NODE = node.DECIDER
 PORTS = ports.DECIDER
 PRUNE = prune.DECIDER
+REFUSAL = refusal.DECIDER
 SECRET = secret.DECIDER
 SEGMENT = segment.DECIDER
 TRANSFER = transfer.DECIDER
@@ -66,6 +68,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     NETWORK,
     PORTS,
     PRUNE,
+    REFUSAL,
     SEGMENT,
     TRANSFER,
     VOLUME,

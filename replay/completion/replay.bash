@@ -9,7 +9,7 @@ _shtab_replay_subparsers=(why why-rebuilt log at diff report serve export comple
 
 _shtab_replay_why_option_strings=(-h --help --log --json -a --all --since)
 _shtab_replay_why_rebuilt_option_strings=(-h --help --log --json)
-_shtab_replay_log_option_strings=(-h --help --log --json --object --actor --correlation --name --since --until -n --limit -f --follow)
+_shtab_replay_log_option_strings=(-h --help --log --json -a --all --object --actor --correlation --name --since --until -n --limit -f --follow)
 _shtab_replay_at_option_strings=(-h --help --log --json -a --all)
 _shtab_replay_diff_option_strings=(-h --help --log --json -a --all)
 _shtab_replay_report_option_strings=(-h --help --log --json -o --output --events --since --until)
@@ -48,6 +48,8 @@ _shtab_replay_why_rebuilt___json_nargs=0
 _shtab_replay_log__h_nargs=0
 _shtab_replay_log___help_nargs=0
 _shtab_replay_log___json_nargs=0
+_shtab_replay_log__a_nargs=0
+_shtab_replay_log___all_nargs=0
 _shtab_replay_log__f_nargs=0
 _shtab_replay_log___follow_nargs=0
 _shtab_replay_at__h_nargs=0

@@ -19,7 +19,7 @@ _shtab_replay_commands() {
     export:'All events as JSON, one per line.'
     fork:'The result if something else had been requested.'
     head:'Print the signed seal of the latest commit, to be kept elsewhere.'
-    log:'All events, one per line.'
+    log:'What happened, one event per line.'
     report:'An HTML page with all failures and events, and the state at any moment.'
     serve:'The same page, updated as the log grows.'
     show:'An object and its events.'
@@ -148,6 +148,7 @@ _shtab_replay_log_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
   "--json[answer in JSON]"
+  {-a,--all}"[also the engine\'s bookkeeping, with positions and ids]"
   "--object[the same as the argument]:OBJECT:_replay_objects"
   "--actor[only events by this person or program\: carol, uid\=0]:TEXT:"
   "--correlation[only the results of one request]:ID:"

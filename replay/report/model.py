@@ -20,6 +20,7 @@ from engine.aggregates.drift import DriftLeft
 from engine.aggregates.exec import ExecState
 from engine.aggregates.image import ImageState
 from engine.aggregates.network import NetworkCreateFailed, NetworkState
+from engine.aggregates.refusal import RequestRefused
 from engine.aggregates.transfer import TransferFailed
 from engine.aggregates.values.health import HealthStatus
 from engine.aggregates.values.ids import short
@@ -32,6 +33,8 @@ from replay.to_plain import with_short_ids
 from replay.world import World, familiar
 
 LANES = ("container", "network", "image", "volume", "daemon")
+REFUSALS = "refusal:all"
+"""The one row of all refused requests."""
 _FAILURES = (
     c.ContainerStartFailed, c.ContainerOutOfMemory, c.ContainerConnectFailed, c.ContainerFillFailed, SupervisorLost,
     NetworkCreateFailed, TransferFailed, DriftLeft,
@@ -122,7 +125,8 @@ class Painter:
         for lane in self._lanes:
             lane.names = [familiar(name) for name in self._world.names.get(lane.stream, {})]
             key = lane.stream.partition(":")[2]
-            lane.label = lane.names[-1] if lane.names else "engine" if lane.kind == "engine" else short(key)
+            nameless = "refusals" if lane.stream == REFUSALS else "engine" if lane.kind == "engine" else short(key)
+            lane.label = lane.names[-1] if lane.names else nameless
         return Picture(
             lanes=tuple(self._lanes),
             actors=tuple(words.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
@@ -138,6 +142,8 @@ class Painter:
         if isinstance(state, ExecState):
             stream = f"container:{state.container_id}"
         kind = stream.partition(":")[0]
+        if kind == "refusal":
+            stream, kind = REFUSALS, "daemon"
         if kind not in LANES:
             return None
         if stream not in self._by_stream:
@@ -180,6 +186,8 @@ def is_failure(event: Event, before: Any) -> bool:
             return event.lost or (event.exit_code != 0 and not asked)
         case c.ContainerHealthReported():
             return event.status is HealthStatus.UNHEALTHY
+        case RequestRefused():
+            return event.refusal.denied
         case DaemonStarted():
             return event.crashed
         case _:

@@ -83,9 +83,10 @@ class Yard:
             return log.head
 
     def appended(self, after: int, correlation: str) -> list[str]:
-        """Return the names of the events of one request."""
+        """Return the names of the events of one request, except the record of its refusal."""
         with LogReader(self.engine.data_root / "events.db", CODEC) as log:
-            return [one.event.NAME for one in log.events(after=after) if one.cause.correlation == correlation]
+            events = [one for one in log.events(after=after) if one.cause.correlation == correlation]
+        return [one.event.NAME for one in events if one.kind != "refusal"]
 
     def traceback(self) -> str:
         """Return the engine's errors since the last call."""

@@ -117,7 +117,7 @@ def restart_without_a_policy(engine: Engine) -> None:
     engine.cli("restart", "web")
 
 
-@told(rf"web has been running {SINCE}; {WHO} restarted it\.")
+@told(rf"web has been running {SINCE}; {WHO} restarted it\. Before, web .*")
 def restart_of_what_had_ended(engine: Engine) -> None:
     run(engine, "[ -e /once ] && exec sleep 1000; touch /once")
     until(engine, "exited")
@@ -151,6 +151,12 @@ def creation_alone(engine: Engine) -> None:
 @told(rf"web has been running {SINCE}; {WHO} started it\.")
 def nothing_at_all(engine: Engine) -> None:
     sleeper(engine)
+
+
+@told(rf"web has been running {SINCE}; {WHO} started it\. Before, {WHO} stopped web {WHEN}\.")
+def stop_and_start(engine: Engine) -> None:
+    stop(engine)
+    engine.cli("start", "web")
 
 
 # -- the program -------------------------------------------------------------------------------------------------------
@@ -435,3 +441,30 @@ def test_the_verdict_names_the_person_or_the_cause(engine: Engine, name: str) ->
     if engine.flags:
         engine.flags = ()
         engine.restart()
+
+
+def test_a_refused_run_is_explained_until_it_succeeds(engine: Engine) -> None:
+    for _ in range(2):
+        engine.cli("run", "--name", "shop", "-m", "1m", "busybox", check=False)
+    sentence = rf"{WHO} could not create shop {WHEN}: Minimum memory limit allowed is 6MB\. That happened 2 times"
+    assert re.match(sentence, engine.replay("why", "shop").stdout)
+    assert re.search(sentence, engine.replay("why").stdout)
+    engine.cli("create", "--name", "shop", "busybox")
+    assert "could not create shop" not in engine.replay("why").stdout
+    engine.cli("create", "--name", "shop", "busybox", check=False)
+    assert re.search(r"refused .* container [0-9a-f]{12} has that name", engine.replay("why", "shop").stdout)
+
+
+def test_a_run_of_an_image_that_cannot_be_pulled_is_explained(engine: Engine) -> None:
+    engine.cli("run", "--name", "typo", "127.0.0.1:1/shpo", check=False)
+    assert "shpo is not on the host, and its pull failed: " in engine.replay("why", "typo").stdout
+
+
+def test_refusals_hold_no_secrets_and_cannot_fill_the_log(engine: Engine) -> None:
+    body = {"Image": "busybox", "Env": ["KEY=open-sesame"], "StopSignal": "open-sesame"}
+    for _ in range(300):
+        status, answer = engine.request("POST", "/containers/create", body)
+        assert (status, b"open-sesame" in answer) == (400, True)
+    recorded = engine.replay("log", "--json", "--name", "refusal.*").stdout
+    assert "xxxxx" in recorded and "open-sesame" not in recorded
+    assert len(recorded.splitlines()) < 200

@@ -72,7 +72,7 @@ def test_the_log_tells_of_its_own_sealing_and_is_whole(
     both: tuple[Path, Path, dict[str, int]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, copied, marks = both
-    assert main(["--log", str(copied), "log", "--since", str(marks["end"])]) == 0
+    assert main(["--log", str(copied), "log", "--all", "--since", str(marks["end"])]) == 0
     said = capsys.readouterr().out
     assert "sealed, up to @12" in said and "the archive reactor" in said
     assert main(["--log", str(copied), "verify"]) == 0

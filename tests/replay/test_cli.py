@@ -36,9 +36,16 @@ def test_log_tells_everything_in_order(replay: Replay) -> None:
     assert created["stream"] == f"container:{WEB}"
     assert created["actor"].startswith("uid=1000")
     assert created["data"]["config"]["Cmd"] == ["httpd", "-f"]
-    text = replay("log")
+    text = replay("log", "--all")
     assert len(text.splitlines()) == replay.marks["end"]
     assert "created as 'web' from busybox" in text
+
+
+def test_log_leaves_out_the_bookkeeping_unless_asked(replay: Replay) -> None:
+    text = replay("log")
+    assert "asked to stop  by user 1000" in text
+    assert not any(word in text for word in ("reactor", "free again", "uid", WEB))
+    assert len(replay("log", "-n", "3").splitlines()) == 3
 
 
 def test_log_filters_by_object_actor_name_time_and_number(replay: Replay) -> None:

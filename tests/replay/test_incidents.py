@@ -115,7 +115,10 @@ def restart_without_a_policy(it: Incident) -> None:
     it.restarted_by_policy()
 
 
-@told("web has been running since 03:01:10 UTC; carol (as root) restarted it.")
+@told(
+    "web has been running since 03:01:10 UTC; carol (as root) restarted it. Before, web finished at "
+    "03:01:10 UTC: its program was done (exit code 0)."
+)
 def restart_of_what_had_ended(it: Incident) -> None:
     it.run()
     it.exit(0)

@@ -18,6 +18,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.merge import merge
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.image import ImageState
+from engine.aggregates.refusal import CREATE_CONTAINER, Refusal
 from engine.aggregates.values.config import ContainerConfig, HostConfig, NetworkingConfig
 from engine.aggregates.values.ids import ContainerID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
@@ -27,9 +28,11 @@ from engine.api.context import ApiContext
 from engine.api.creation_networks import networks_as_meant
 from engine.api.operations import create_versions
 from engine.api.operations.image_platforms import find
+from engine.api.operations.refusals import Refusals
 from engine.errors import PortError
 from engine.planning import random_names, transactions
 from engine.planning.containers import NewContainers, Request, checked_name, volumes_of
+from engine.printable import is_secret
 
 PLATFORM_SINCE = (1, 41)
 
@@ -49,14 +52,26 @@ class Created(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 class Creation:
     """One create request."""
 
-    def __init__(self, context: ApiContext, body: CreateBody, api_version: tuple[int, int]) -> None:
+    def __init__(self, context: ApiContext, body: CreateBody, api_version: tuple[int, int], refusals: Refusals) -> None:
+        self._refusals = refusals
         self._context = context
         self._body = body
         self._api_version = api_version
         self._warnings: list[str] = []
 
     async def run(self, name: str, platform: str, cause: Cause) -> Created:
-        """Make all checks, then append the events. Raises Rejected; then nothing has changed."""
+        """Make all checks, then append the events. Raises Rejected; then only the refusal is recorded."""
+        try:
+            return await self._create(name, platform, cause)
+        except (Rejected, PortError) as error:
+            body, subject = self._body, name.removeprefix("/")
+            refusal = Refusal(action=CREATE_CONTAINER, subject=subject, image=body.image, message=error.message)
+            secrets = [entry.partition("=")[2] for entry in body.env or ()]
+            secrets += [value for key, value in (body.host_config.log_config.config or {}).items() if is_secret(key)]
+            await self._refusals.record(refusal, cause, secrets)
+            raise
+
+    async def _create(self, name: str, platform: str, cause: Cause) -> Created:
         context = self._context
         container_id = ContainerID(context.entropy.hex_id())
         if name:

@@ -30,6 +30,7 @@ from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import outlasting
 from engine.api.operations.create_container import CreateBody, Creation
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
+from engine.api.operations.refusals import Refusals
 from engine.api.operations.wait_settled import at_rest
 from engine.api.params import Query, cause_of
 from engine.planning import transactions
@@ -46,7 +47,7 @@ Move = Callable[[ContainerState, Query, Cause], Awaitable[None]]
 
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("containers", __name__)
-    verbs = Verbs(context)
+    verbs, refusals = Verbs(context), Refusals(context)
     pruning = trio.Lock()
 
     @routes.post("/containers/create")
@@ -54,7 +55,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         query = Query.of(request)
         body = await decode_body(request, CreateBody)
-        creation = Creation(context, body, request.api_version)
+        creation = Creation(context, body, request.api_version, refusals)
         created = await creation.run(query.text("name"), query.text("platform"), cause_of(request))
         return json_response({"Id": created.id, "Warnings": list(created.warnings)}, 201)
 

@@ -28,7 +28,7 @@ class Level(enum.IntEnum):
     LIVES = 2
 
 
-MORTAL = frozenset({"container", "exec", "network", "transfer"})
+MORTAL = frozenset({"container", "exec", "network", "refusal", "transfer"})
 """Kinds with random ids: an ended stream never continues."""
 
 

@@ -1,0 +1,69 @@
+"""Refused requests: who was refused what, and why. Each refusal is a stream with one event.
+
+A refusal changes no other state. Small aggregate in one module.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from engine.aggregates.decider import Command, Decider, Event, Retention
+
+CREATE_CONTAINER = "container.create"
+
+
+class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """action: `container.create`. subject: the object as the client named it, if it did. image: of a container that was
+    to be created. message: what the client was told. denied: authorization refused it, and no rule of the engine."""
+
+    action: str
+    message: str
+    subject: str = ""
+    image: str = ""
+    denied: bool = False
+
+
+class ReportRefusal(Command, frozen=True, kw_only=True):
+    BEGINS: ClassVar[bool] = True
+    refusal_id: str
+    refusal: Refusal
+    unrecorded: int = 0
+
+    @property
+    def key(self) -> str:
+        return self.refusal_id
+
+
+class RequestRefused(Event, frozen=True, kw_only=True):
+    """unrecorded: how many refusals of the same client came too fast to be recorded, since its last recorded one."""
+
+    NAME: ClassVar[str] = "refusal.recorded"
+    RETENTION: ClassVar[Retention] = Retention.LOW
+    refusal: Refusal
+    unrecorded: int = 0
+
+
+class RefusalState(msgspec.Struct, frozen=True, kw_only=True):
+    recorded: bool = False
+
+
+def decide(state: RefusalState, command: ReportRefusal) -> tuple[Event, ...]:
+    return () if state.recorded else (RequestRefused(refusal=command.refusal, unrecorded=command.unrecorded),)
+
+
+def evolve(_state: RefusalState, _event: RequestRefused) -> RefusalState:
+    return RefusalState(recorded=True)
+
+
+DECIDER: Decider[RefusalState] = Decider(
+    name="refusal",
+    initial=lambda _key: RefusalState(),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.recorded,
+    commands=(ReportRefusal,),
+    events=(RequestRefused,),
+    endings=(RequestRefused,),
+)

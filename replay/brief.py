@@ -1,0 +1,43 @@
+"""The short form of `replay log`: what people did and what became of it, without the engine's bookkeeping."""
+
+from __future__ import annotations
+
+from engine.aggregates import exec as x
+from engine.aggregates import network, transfer, volume
+from engine.aggregates.container import events as c
+from engine.aggregates.decider import Recorded
+from replay import words
+from replay.to_plain import with_short_ids
+
+_LEDGERS = frozenset({"name", "ports", "segment", "content", "build_cache"})
+_BOOKKEEPING = (
+    c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
+    volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,
+    transfer.TransferDone, network.NetworkCreated,
+)  # fmt: skip
+
+
+def is_notable(recorded: Recorded) -> bool:
+    """Return whether an event says something that the events around it do not."""
+    match recorded.event:
+        case c.ContainerNoted(action=action):
+            return action not in ("attach", "detach", "resize", "top")
+        case c.ContainerStartRequested() | c.ContainerRemoveRequested():
+            return not recorded.cause.actor.startswith("reactor:")
+        case x.ExecCreated() | x.ExecExited():
+            return True
+        case event:
+            return recorded.kind not in (*_LEDGERS, "exec") and not isinstance(event, _BOOKKEEPING)
+
+
+def sentence(recorded: Recorded) -> str:
+    """Like `words.sentence`, without numbers of runs and deadlines."""
+    match recorded.event:
+        case c.ContainerStartRequested():
+            return "asked to start"
+        case c.ContainerStopRequested(restart=restart):
+            return "asked to restart" if restart else "asked to stop"
+        case c.ContainerRestartScheduled(restart_count=0):
+            return "to be started again"
+        case _:
+            return with_short_ids(words.sentence(recorded))
