@@ -18,6 +18,7 @@ from engine.aggregates import build, config, image, membership, network, node, s
 from engine.aggregates import exec as exec_
 from engine.aggregates.container import lifecycle as container
 from engine.aggregates.decider import Event
+from engine.aggregates.task_file import FileStatus
 
 TABLES_PAGE = Path("docs/reference/lifecycles.md")
 CONTAINER_PAGE = Path("docs/design/container.md")
@@ -64,9 +65,9 @@ OTHERS = (
     ),
     Lifecycle(
         name="config",
-        transitions=config.TRANSITIONS,
-        begin=config.ConfigStatus.ABSENT,
-        ends=frozenset({config.ConfigStatus.REMOVED}),
+        transitions=config.KIND.transitions,
+        begin=FileStatus.ABSENT,
+        ends=frozenset({FileStatus.REMOVED}),
     ),
     Lifecycle(
         name="exec",
@@ -101,9 +102,9 @@ OTHERS = (
     ),
     Lifecycle(
         name="secret",
-        transitions=secret.TRANSITIONS,
-        begin=secret.SecretStatus.ABSENT,
-        ends=frozenset({secret.SecretStatus.REMOVED}),
+        transitions=secret.KIND.transitions,
+        begin=FileStatus.ABSENT,
+        ends=frozenset({FileStatus.REMOVED}),
     ),
     Lifecycle(
         name="transfer",

@@ -182,13 +182,13 @@ def test_only_what_users_change_makes_a_new_version_of_a_node() -> None:
 
 # -- secrets and configs -----------------------------------------------------------------------------------------------
 
-SECRET = secret.CreateSecret(secret_id=ONE, at=1, name="db", labels={}, value=sealed("x"), templating=None)
-CONFIG = config.CreateConfig(config_id=ONE, at=1, name="db", labels={}, value=b"x", templating=None)
+SECRET = secret.CreateSecret(id=ONE, at=1, name="db", labels={}, value=sealed("x"), templating=None)
+CONFIG = config.CreateConfig(id=ONE, at=1, name="db", labels={}, value=b"x", templating=None)
 
 
 def relabel(name: str = "db", version: int = 1, *, other_value: bool = False) -> tuple[Command, Command]:
     rest = {"at": 2, "version": version, "name": name, "labels": {"a": "b"}, "other_value": other_value}
-    return secret.UpdateSecret(secret_id=ONE, **rest), config.UpdateConfig(config_id=ONE, **rest)
+    return secret.UpdateSecret(id=ONE, **rest), config.UpdateConfig(id=ONE, **rest)
 
 
 @pytest.mark.parametrize(("decider", "create", "which"), [(secret.DECIDER, SECRET, 0), (config.DECIDER, CONFIG, 1)])
@@ -200,7 +200,7 @@ def test_only_labels_of_secrets_and_configs_change(decider: Decider[Any], create
     state = after(decider, create, relabel()[which])
     assert (dict(state.labels), state.version) == ({"a": "b"}, 2)
     assert outcome(decider, state, relabel()[which]) == "no: system"
-    remove = (secret.RemoveSecret(secret_id=ONE, at=3), config.RemoveConfig(config_id=ONE, at=3))[which]
+    remove = (secret.RemoveSecret(id=ONE, at=3), config.RemoveConfig(id=ONE, at=3))[which]
     gone = after(decider, create, remove)
     assert decider.terminal(gone)
     assert outcome(decider, gone, remove) == "no: not found"
@@ -209,7 +209,7 @@ def test_only_labels_of_secrets_and_configs_change(decider: Decider[Any], create
 @pytest.mark.parametrize("name", ["", "-a", "a-", "a b", "ä", "a" * 65])
 def test_names_that_are_none(name: str) -> None:
     """SWM-18."""
-    create = secret.CreateSecret(secret_id=ONE, at=1, name=name, labels={}, value=sealed("x"), templating=None)
+    create = secret.CreateSecret(id=ONE, at=1, name=name, labels={}, value=sealed("x"), templating=None)
     assert outcome(secret.DECIDER, secret.DECIDER.initial(ONE), create) == "no: invalid"
 
 

@@ -38,7 +38,6 @@ from engine.raft.messages import (
     Configuration,
     Entry,
     HardState,
-    Message,
     PeerID,
     Snapshot,
 )
@@ -241,7 +240,7 @@ class Simulation:
         """A node may write in a thread: messages and clients do not wait for it."""
         if self.random.random() < 0.1:
             for _, _, to, what in self.events[:20]:
-                if to == member.id and isinstance(what, Message) and what.sender not in self.cut | {to}:
+                if to == member.id and isinstance(what, AnyMessage) and what.sender not in self.cut | {to}:
                     if self.removed_at.get(what.sender, NEVER) > member.state.applied:
                         raft.step(what)
             if raft.leads:
@@ -324,7 +323,7 @@ class Simulation:
             self.wake(member)
 
     def write(self, member: Member, raft: Raft) -> None:
-        operation = [self.now, NEVER, True, f"w{len(self.operations)}"]
+        operation: list[Any] = [self.now, NEVER, True, f"w{len(self.operations)}"]
         try:
             index = raft.propose(operation[3].encode())
         except ProposalDropped:

@@ -9,9 +9,8 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.config import ConfigState
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.secret import SecretState
+from engine.aggregates.task_file import FileState
 from engine.aggregates.values.cluster import Driver
 from engine.api.shapes.swarm import meta
 
@@ -49,17 +48,11 @@ class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         return Driver(name=given.name, options=dict(given.options or {})) if given is not None else None
 
 
-def secret(state: SecretState) -> dict[str, Any]:
-    """The response never contains the value."""
-    return _shape(state, {})
-
-
-def config(state: ConfigState) -> dict[str, Any]:
-    return _shape(state, {"Data": base64.b64encode(state.value).decode()})
-
-
-def _shape(state: SecretState | ConfigState, data: Mapping[str, str]) -> dict[str, Any]:
-    spec: dict[str, Any] = {"Name": state.name, "Labels": dict(state.labels), **data}
+def file(state: FileState) -> dict[str, Any]:
+    """A secret or a config. The response never contains an encrypted value."""
+    spec: dict[str, Any] = {"Name": state.name, "Labels": dict(state.labels)}
+    if isinstance(state.value, bytes):
+        spec["Data"] = base64.b64encode(state.value).decode()
     if state.templating is not None:
         options = {"Options": dict(state.templating.options)} if state.templating.options else {}
         spec["Templating"] = {"Name": state.templating.name, **options}
