@@ -41,6 +41,7 @@ from engine.drivers.linux.mounts import LinuxMountInspector
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
+from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.linux.process_table import ProcessTable
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts as CgroupFacts
@@ -208,6 +209,7 @@ def _drivers(
         process_table=ProcessTable(),
         registry=registry,
         repositories=LinuxRepositories(),
+        peers=TlsNetwork(),
         begin=begin,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),

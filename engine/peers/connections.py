@@ -9,7 +9,6 @@ handling received messages (server.py).
 from __future__ import annotations
 
 import logging
-import ssl
 from collections.abc import Sequence
 from itertools import count
 from typing import Protocol
@@ -18,7 +17,7 @@ import trio
 
 from engine.errors import PortError, ungrouped
 from engine.peers.frames import CALL_REPLY, REFUSAL, Answer, Call, CallsHello, Frames, PeerGone, RaftHello
-from engine.peers.tls import dial
+from engine.peers.secure import SecureStream
 from engine.raft.messages import AnyMessage, PeerID
 from engine.raft.node import NotLeading
 
@@ -35,12 +34,8 @@ class Directory(Protocol):
 
     history: str
 
-    def address_of(self, peer: PeerID) -> tuple[str, int] | None:
-        """Return None for an unknown or removed manager."""
-        ...
-
-    def client_context(self) -> ssl.SSLContext:
-        """Return a context with this node's newest certificate."""
+    async def dial(self, peer: PeerID) -> SecureStream:
+        """Connect to a manager. Raises PeerGone, also for an unknown or removed one."""
         ...
 
     def hello(self, peer: PeerID) -> RaftHello: ...
@@ -100,10 +95,8 @@ class PeerConnections:
         last_warning = ""
         try:
             while trio.current_time() - outbox.used_at < IDLE_S:
-                address = self._directory.address_of(peer)
                 try:
-                    if address is not None:
-                        await self._feed(peer, outbox, address)
+                    await self._feed(peer, outbox)
                 except PortError as error:
                     if error.message != last_warning:
                         logger.warning("manager %s: %s", peer, error.message)
@@ -112,9 +105,9 @@ class PeerConnections:
         finally:
             del self._outboxes[peer]
 
-    async def _feed(self, peer: PeerID, outbox: _Outbox, address: tuple[str, int]) -> None:
+    async def _feed(self, peer: PeerID, outbox: _Outbox) -> None:
         """Raises PeerGone when the connection ends."""
-        connection = await dial(address, self._directory.client_context())
+        connection = await self._directory.dial(peer)
         try:
             await connection.frames.send(self._directory.hello(peer))
             outbox.queue, outbox.waiting = [], trio.Event()
@@ -155,11 +148,10 @@ class PeerConnections:
 
     async def _connect(self, manager: PeerID) -> _Calls:
         """Raises NotLeading: the request was not delivered."""
-        address, nursery = self._directory.address_of(manager), self._nursery
-        if address is None or nursery is None:
-            raise NotLeading("ask the leader", f"manager {manager} is not known", retriable=True)
+        nursery = self._nursery
+        assert nursery is not None, "the connections are not running"
         try:
-            connection = await dial(address, self._directory.client_context())
+            connection = await self._directory.dial(manager)
             await connection.frames.send(CallsHello(self._directory.history))
         except PeerGone as gone:
             raise NotLeading("ask the leader", gone.message, retriable=True) from gone

@@ -14,7 +14,6 @@ small, and each wait has a deadline. Does not know how a response is decided.
 
 from __future__ import annotations
 
-import ssl
 from typing import TypeVar
 
 import msgspec
@@ -22,7 +21,7 @@ import trio
 
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import Availability, ClusterID, NodeDescription, NodeID
-from engine.errors import Fault, PortError
+from engine.drivers.ports.peers import PeerGone as PeerGone
 from engine.raft.messages import AnyMessage, PeerID
 
 STRANGER_BYTES_MAX = 64 << 10
@@ -152,13 +151,6 @@ RAFT_MESSAGES: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decod
 T = TypeVar("T")
 
 
-class PeerGone(PortError):  # noqa: N818 - it says what the peer is
-    """The connection has ended, or an invalid message arrived."""
-
-    def __init__(self, words: str) -> None:
-        super().__init__("talk to another node", words, fault=Fault.UNAVAILABLE, retriable=True)
-
-
 class Frames:
     """One connection. One task may send while another receives."""
 
@@ -208,6 +200,6 @@ class _translated:  # noqa: N801 - used like a function
         pass
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | ssl.SSLError | OSError):
+        if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | OSError):
             cause = error.__cause__ or error
             raise PeerGone(f"the connection has failed: {cause}") from error

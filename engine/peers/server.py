@@ -7,7 +7,6 @@ permissions of nodes, which the handler checks.
 from __future__ import annotations
 
 import logging
-import ssl
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,10 +14,10 @@ from typing import Protocol
 
 import trio
 
-from engine.accepting import accept_forever
 from engine.aggregates.values.cluster import Role
 from engine.bulkhead import Bulkhead
-from engine.errors import Fault, PortError, ungrouped
+from engine.drivers.ports.peers import Caller, Credentials, PeerListener
+from engine.errors import PortError, ungrouped
 from engine.peers.frames import (
     FIRST_FRAME,
     FRAME_BYTES_MAX,
@@ -28,7 +27,7 @@ from engine.peers.frames import (
     PeerGone,
     Refused,
 )
-from engine.peers.tls import SecureStream, handshake
+from engine.peers.secure import SecureStream, identified
 
 GREETING_S = 5.0
 BYTES_MAX = {Role.MANAGER: FRAME_BYTES_MAX, Role.WORKER: WORKER_BYTES_MAX, None: STRANGER_BYTES_MAX}
@@ -45,15 +44,6 @@ class Handler(Protocol):
         ...
 
 
-async def listen(host: str, port: int) -> trio.SocketListener:
-    """Raises PortError."""
-    try:
-        return (await trio.open_tcp_listeners(port, host=host))[0]
-    except OSError as error:
-        words = f"listen tcp {host}:{port}: bind: {(error.strerror or str(error)).lower()}"
-        raise PortError("listen for other nodes", words, fault=Fault.SYSTEM, errno=error.errno or 0) from error
-
-
 class _Stranger:
     """A connection of a node that has shown no certificate yet. has_asked: whether its first frame has arrived."""
 
@@ -64,31 +54,27 @@ class _Stranger:
 
 
 class PeerServer:
-    """context: of TLS, with this node's newest certificate."""
+    """credentials: returns this node's newest certificate."""
 
-    def __init__(self, context: Callable[[], ssl.SSLContext], handler: Handler) -> None:
-        self._context = context
+    def __init__(self, credentials: Callable[[], Credentials], handler: Handler) -> None:
+        self._credentials = credentials
         self._handler = handler
         self._strangers: list[_Stranger] = []
         self._bulkhead = Bulkhead("other nodes")
 
-    async def run(self, listener: trio.SocketListener) -> None:
+    async def run(self, listener: PeerListener) -> None:
         """Until cancelled. The caller closes the listener."""
         async with trio.open_nursery() as nursery:
+            await listener.serve(lambda caller: nursery.start_soon(self._serve, caller, name="another node"))
 
-            def begin(stream: trio.SocketStream) -> None:
-                nursery.start_soon(self._serve, stream, name="another node")
-
-            await accept_forever(listener, self._bulkhead, begin)
-
-    async def _serve(self, stream: trio.SocketStream) -> None:
-        stranger = _Stranger(_host_of(stream))
+    async def _serve(self, caller: Caller) -> None:
+        stranger = _Stranger(caller.host)
         self._make_room()
         self._strangers.append(stranger)
         try:
             with self._bulkhead.contain(), stranger.scope:
                 try:
-                    connection, first = await self._greet(stream)
+                    connection, first = await self._greet(caller)
                     stranger.has_asked = True
                     if connection.identity is not None:
                         self._forget(stranger)
@@ -113,10 +99,10 @@ class PeerServer:
         self._forget(ended)
         ended.scope.cancel()
 
-    async def _greet(self, stream: trio.SocketStream) -> tuple[SecureStream, FirstFrame]:
+    async def _greet(self, caller: Caller) -> tuple[SecureStream, FirstFrame]:
         """Raises PeerGone."""
         with trio.move_on_after(GREETING_S):
-            connection = await handshake(stream, self._context(), server=True)
+            connection = await identified(await caller.handshake(self._credentials()))
             frames = connection.frames
             role = connection.identity.role if connection.identity is not None else None
             frames.bytes_max = BYTES_MAX[role]
@@ -125,7 +111,6 @@ class PeerServer:
             except BaseException:
                 await frames.aclose()
                 raise
-        await trio.aclose_forcefully(stream)
         raise PeerGone("it did not say what it wants")
 
     async def _answer(self, first: FirstFrame, connection: SecureStream) -> None:
@@ -139,11 +124,3 @@ class PeerServer:
                 await connection.frames.send(Refused(error.message))
         finally:
             await connection.frames.aclose()
-
-
-def _host_of(stream: trio.SocketStream) -> str:
-    """Return the address of the other side; "" if it has disconnected."""
-    try:
-        return str(stream.socket.getpeername()[0])
-    except OSError:
-        return ""

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 import trio
 
 from engine.aggregates.values.cluster import Role
+from engine.drivers.linux.peers import TlsNetwork
 from engine.peers.connections import PeerConnections
 from engine.peers.frames import CALL, RAFT_MESSAGES, Answer, CallsHello, FirstFrame, PeerGone, RaftHello
-from engine.peers.server import PeerServer, listen
-from engine.peers.tls import SecureStream, client_context, server_context
+from engine.peers.secure import SecureStream, dial
+from engine.peers.server import PeerServer
 from engine.raft.messages import Heartbeat, PeerID
 from engine.raft.node import NotLeading
 from tests.peers.test_server import HOST, keys_of
@@ -31,11 +31,10 @@ class Directory:
         self.port = 0
         self.losses = 0
 
-    def address_of(self, peer: PeerID) -> tuple[str, int] | None:
-        return (HOST, self.port) if peer == OTHER else None
-
-    def client_context(self) -> ssl.SSLContext:
-        return client_context(KEYS)
+    async def dial(self, peer: PeerID) -> SecureStream:
+        if peer != OTHER:
+            raise PeerGone(f"manager {peer} is not known")
+        return await dial(TlsNetwork(), (HOST, self.port), KEYS)
 
     def hello(self, peer: PeerID) -> RaftHello:
         return RaftHello(sender=PeerID(1), to=peer, history="", address=HOST)
@@ -88,12 +87,12 @@ async def connected() -> AsyncIterator[tuple[PeerConnections, Directory, Other, 
 
 async def begin(directory: Directory, other: Other, life: trio.Nursery) -> None:
     """Start the other manager."""
-    listener = await listen(HOST, directory.port)
-    directory.port = listener.socket.getsockname()[1]
+    listener = await TlsNetwork().listen(HOST, directory.port)
+    directory.port = listener.port
 
     async def live() -> None:
-        async with listener:
-            await PeerServer(lambda: server_context(KEYS), other).run(listener)
+        async with contextlib.aclosing(listener):
+            await PeerServer(lambda: KEYS, other).run(listener)
 
     life.start_soon(live)
 

@@ -13,7 +13,8 @@ import trio
 import trio.testing
 
 from engine.aggregates.values.cluster import Role
-from engine.eventlog.cluster_keys import NodeKeys
+from engine.drivers.linux.peers import Handshakes, TlsNetwork
+from engine.drivers.ports.peers import Credentials
 from engine.peers import certificates, server
 from engine.peers.frames import (
     CALL,
@@ -32,22 +33,26 @@ from engine.peers.frames import (
     PeerGone,
     RootIs,
 )
-from engine.peers.server import PeerServer, listen
-from engine.peers.tls import SecureStream, client_context, dial, handshake, joining_context, server_context
+from engine.peers.secure import (
+    SecureStream,
+    dial,
+    identified,
+)
+from engine.peers.server import PeerServer
 
 NOW = datetime.datetime.now(datetime.UTC)
 ROOT = certificates.new_root(NOW)
 HOST = "127.0.0.1"
 
 
-def keys_of(role: Role, root: certificates.Root = ROOT, *trusted: certificates.Root, days: int = 1) -> NodeKeys:
+def keys_of(role: Role, root: certificates.Root = ROOT, *trusted: certificates.Root, days: int = 1) -> Credentials:
     key = certificates.new_key()
     now = NOW if days > 0 else NOW + datetime.timedelta(days=days - 1)
     certificate = certificates.sign(
         root, certificates.request_of(key), node_id="n", role=role, cluster_id="c", now=now, expiry_s=86400
     )
     roots = tuple(each.trust.certificate for each in trusted or (root,))
-    return NodeKeys(values=b"", node=key, certificate=certificate, roots=roots)
+    return Credentials(key=key, certificate=certificate, roots=roots)
 
 
 class Echo:
@@ -62,17 +67,17 @@ class Echo:
 
 
 @contextlib.asynccontextmanager
-async def served(keys: NodeKeys) -> AsyncIterator[tuple[str, int]]:
+async def served(keys: Credentials) -> AsyncIterator[tuple[str, int]]:
     async with trio.open_nursery() as nursery:
-        listener = await listen(HOST, 0)
-        nursery.start_soon(PeerServer(lambda: server_context(keys), Echo()).run, listener)
-        yield HOST, listener.socket.getsockname()[1]
+        listener = await TlsNetwork().listen(HOST, 0)
+        nursery.start_soon(PeerServer(lambda: keys, Echo()).run, listener)
+        yield HOST, listener.port
         nursery.cancel_scope.cancel()
 
 
-async def echoes(address: tuple[str, int], keys: NodeKeys) -> bool:
+async def echoes(address: tuple[str, int], keys: Credentials) -> bool:
     try:
-        connection = await dial(address, client_context(keys))
+        connection = await dial(TlsNetwork(), address, keys)
         await connection.frames.send(CallsHello(""))
         await connection.frames.send(Call(1, b"x" * 100_000))
         return await connection.frames.receive(CALL_REPLY) == Answer(1, b"x" * 100_000)
@@ -89,11 +94,11 @@ async def test_nodes_of_one_cluster_talk_and_others_do_not() -> None:
         assert not await echoes(address, keys_of(Role.WORKER, foreign, ROOT)), "a foreign certificate"
         assert not await echoes(address, keys_of(Role.WORKER, ROOT, foreign)), "a foreign server"
         assert not await echoes(address, keys_of(Role.WORKER, days=-2)), "one that has expired"
-        stranger = await dial(address, joining_context(ROOT.trust.certificate))
+        stranger = await dial(TlsNetwork(), address, Credentials((ROOT.trust.certificate,)))
         await stranger.frames.send(AskRoot())
         assert await stranger.frames.receive(ROOT_REPLY) == RootIs(ROOT.trust.certificate)
         with pytest.raises(PeerGone, match="no secure connection"):
-            await dial(address, joining_context(foreign.trust.certificate))
+            await dial(TlsNetwork(), address, Credentials((foreign.trust.certificate,)))
 
 
 async def test_a_node_that_trusts_only_the_old_root_talks_to_one_that_has_the_next() -> None:
@@ -101,7 +106,7 @@ async def test_a_node_that_trusts_only_the_old_root_talks_to_one_that_has_the_ne
     following = certificates.new_root(NOW)
     renewed = keys_of(Role.MANAGER, following, following, ROOT)
     cross = certificates.cross_signed(ROOT, following.trust).encode()
-    renewed = msgspec.structs.replace(renewed, certificate=renewed.certificate + cross)
+    renewed = renewed._replace(certificate=renewed.certificate + cross)
     async with served(renewed) as address:
         assert await echoes(address, keys_of(Role.WORKER))
     async with served(keys_of(Role.MANAGER)) as address:
@@ -123,7 +128,7 @@ async def test_whatever_strangers_send_fails_alone(monkeypatch: pytest.MonkeyPat
             b"\0\0\0\1\xc1", b"\0\0\0\5" + msgspec.msgpack.encode(["Call"])[:5], b"\0\0\0\4" + b"\x91\x91\x91\x91",
         ):  # fmt: skip
             with contextlib.suppress(PeerGone):
-                connection = await dial(address, joining_context(), timeout_s=0.5)
+                connection = await dial(TlsNetwork(), address, Credentials())
                 await connection.frames._stream.send_all(frame)
                 await connection.frames.receive(ROOT_REPLY)
         for stream in silent:
@@ -140,7 +145,7 @@ async def test_silent_connections_lock_no_node_out() -> None:
         with trio.fail_after(server.GREETING_S - 1):
             assert await echoes(address, keys_of(Role.WORKER))
             assert await silent[0].receive_some(1) == b""
-            stranger = await handshake(joining, joining_context(), server=False)
+            stranger = await identified(await Handshakes(server=False).secure(joining, Credentials()))
             await stranger.frames.send(AskRoot())
             assert await stranger.frames.receive(ROOT_REPLY) == RootIs(ROOT.trust.certificate)
         for stream in silent:
@@ -158,3 +163,14 @@ async def test_no_bytes_are_more_than_an_error(decoder: msgspec.msgpack.Decoder)
         await theirs.send_all(len(damaged).to_bytes(4, "big") + damaged)
         with contextlib.suppress(PeerGone):
             await Frames(ours).receive(decoder)
+
+
+async def test_a_worker_at_the_address_of_a_manager_is_told_nothing() -> None:
+    async with served(keys_of(Role.WORKER)) as address:
+        keys = keys_of(Role.MANAGER)
+        with pytest.raises(PeerGone, match="is no manager"):
+            await dial(TlsNetwork(), address, keys)
+        with pytest.raises(PeerGone, match="is not node m"):
+            await dial(TlsNetwork(), address, keys, "m")
+        promoted = await dial(TlsNetwork(), address, keys, "n")
+        await promoted.frames.aclose()

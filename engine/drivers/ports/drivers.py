@@ -14,6 +14,7 @@ from engine.drivers.ports.host import Host, ProcessTable
 from engine.drivers.ports.identities import HostDevices, Identities
 from engine.drivers.ports.logs import Logs
 from engine.drivers.ports.network import Networks, Resolver, Sandboxes
+from engine.drivers.ports.peers import PeerNetwork
 from engine.drivers.ports.registry import Registry
 from engine.drivers.ports.repositories import Repositories
 from engine.drivers.ports.runtime import Meter, Runtime, Streams
@@ -59,6 +60,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     process_table: ProcessTable
     registry: Registry
     repositories: Repositories
+    peers: PeerNetwork
     begin: Callable[[trio.Nursery], Awaitable[None]]
     leave_clients_attached: Callable[[], None]
     configure: Callable[[DaemonConfig], None]

@@ -18,8 +18,6 @@ from engine.aggregates.values.cluster import NodeDescription
 from engine.errors import PortError, ungrouped
 from engine.peers import certificates
 from engine.peers.frames import HEARTBEAT_S, ORDERS, Frames, Orders, PeerGone, Refused, Report, SessionHello
-from engine.peers.tls import dial
-from engine.planning.swarm import PORT, split_address
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.identity import NodeIdentity
 
@@ -79,7 +77,7 @@ class Agent:
 
     async def _session(self, address: str) -> None:
         """Returns when another manager should be asked. Raises PortError."""
-        connection = await dial(split_address(address, PORT), self.identity.client_context)
+        connection = await self.identity.dial(address)
         try:
             await connection.frames.send(SessionHello())
             with ungrouped():

@@ -35,7 +35,7 @@ from engine.peers.frames import (
     RootIs,
     SessionHello,
 )
-from engine.peers.tls import SecureStream
+from engine.peers.secure import SecureStream
 from engine.planning.swarm import is_address
 from engine.raft.messages import PeerID
 

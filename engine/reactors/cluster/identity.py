@@ -1,23 +1,25 @@
 """This node's identity in its cluster: its key, its certificate, and the root that it trusts.
 
 Owns: the key file, which is replaced as a whole, and encrypted with the unlock key if managers are locked. Does not
-know: connections, and how a certificate reaches a worker.
+know: messages, and how a certificate reaches a worker.
 """
 
 from __future__ import annotations
 
 import datetime
-import ssl
 from functools import partial
 
 import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.cluster import ClusterID, ClusterSpec, NodeID, Role, TrustRoot
+from engine.drivers.ports.peers import Credentials
 from engine.entropy import Entropy
 from engine.errors import PortError
 from engine.eventlog.cluster_keys import KEY_BYTES, KeyFile, NodeKeys, Sealer
-from engine.peers import certificates, tls
+from engine.peers import certificates
+from engine.peers.secure import SecureStream, dial
+from engine.planning.swarm import PORT, split_address
 from engine.reactors.base import ReactorContext
 
 EXPIRED = "Swarm certificates have expired. To replace them, leave the swarm and join again."
@@ -42,8 +44,6 @@ class NodeIdentity:
         self.keys = keys
         self.unlock_key = unlock_key
         self.sealer = Sealer(keys.values, context.entropy) if keys.values else None
-        self._server_context: ssl.SSLContext | None = None
-        self._client_context: ssl.SSLContext | None = None
         self.changed = trio.Event()
         """Set and replaced when the certificate or the signing root has changed."""
 
@@ -67,17 +67,12 @@ class NodeIdentity:
             raise PortError("use the node's certificate", EXPIRED)
 
     @property
-    def server_context(self) -> ssl.SSLContext:
-        """Return a TLS context with the current certificate."""
-        if self._server_context is None:
-            self._server_context = tls.server_context(self.keys)
-        return self._server_context
+    def credentials(self) -> Credentials:
+        return Credentials(self.keys.roots, self.keys.node, self.keys.certificate)
 
-    @property
-    def client_context(self) -> ssl.SSLContext:
-        if self._client_context is None:
-            self._client_context = tls.client_context(self.keys)
-        return self._client_context
+    async def dial(self, address: str, node_id: str = "") -> SecureStream:
+        """Connect as this node to the manager at `host:port`. See `engine.peers.secure.dial`. Raises PeerGone."""
+        return await dial(self._context.ports.peers, split_address(address, PORT), self.credentials, node_id)
 
     async def take(self, roots: tuple[str, ...], certificate: bytes = b"") -> None:
         """Apply the leader's orders. certificate: b"" keeps the current one. Raises PortError."""
@@ -92,7 +87,6 @@ class NodeIdentity:
             await trio.to_thread.run_sync(partial(self._file.write, keys, unlock_key))
             renewed = (keys.certificate, keys.roots) != (self.keys.certificate, self.keys.roots)
             self.keys, self.unlock_key = keys, unlock_key
-            self._server_context = self._client_context = None
             if renewed:
                 self.changed.set()
                 self.changed = trio.Event()

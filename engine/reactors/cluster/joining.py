@@ -13,13 +13,14 @@ import trio
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.membership import NodeAddresses
-from engine.aggregates.values.cluster import Role, refused
+from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.interfaces import HostInterface
+from engine.drivers.ports.peers import Credentials, PeerNetwork
 from engine.errors import PortError
 from engine.eventlog.cluster_keys import NodeKeys
 from engine.peers import certificates
 from engine.peers.frames import JOIN_REPLY, ROOT_REPLY, AskRoot, AskToJoin, Joined, PeerGone, Refused
-from engine.peers.tls import SecureStream, dial, joining_context
+from engine.peers.secure import SecureStream, dial
 from engine.planning.swarm import PORT, JoinSwarm, node_addresses, split_address
 
 ANSWER_S = 20.0
@@ -33,7 +34,7 @@ class Place(NamedTuple):
     addresses: NodeAddresses
 
 
-async def ask_to_join(request: JoinSwarm, interfaces: Sequence[HostInterface]) -> Place:
+async def ask_to_join(network: PeerNetwork, request: JoinSwarm, interfaces: Sequence[HostInterface]) -> Place:
     """Ask one manager after the other. Raises Rejected, and PortError if none can be reached."""
     if not certificates.is_token(request.token):
         raise Rejected(Reason.INVALID, "invalid join token")
@@ -41,17 +42,17 @@ async def ask_to_join(request: JoinSwarm, interfaces: Sequence[HostInterface]) -
     for manager in request.managers:
         address = split_address(manager, PORT)
         try:
-            root = await _trusted_root(address, request.token)
-            return await _ask(address, root, request, interfaces)
+            root = await _trusted_root(network, address, request.token)
+            return await _ask(network, address, root, request, interfaces)
         except PeerGone as gone:
             failure = gone
     assert failure is not None, "there is a manager to ask"
     raise failure
 
 
-async def _trusted_root(address: tuple[str, int], token: str) -> str:
+async def _trusted_root(network: PeerNetwork, address: tuple[str, int], token: str) -> str:
     """Raises Rejected if the address belongs to another cluster."""
-    connection = await dial(address, joining_context())
+    connection = await dial(network, address, Credentials())
     reply = await _exchange(connection, AskRoot())
     if not certificates.check_root(token, reply):
         words = (
@@ -75,15 +76,14 @@ async def _exchange(connection: SecureStream, question: AskRoot) -> str:
 
 
 async def _ask(
+    network: PeerNetwork,
     address: tuple[str, int],
     root: str,
     request: JoinSwarm,
     interfaces: Sequence[HostInterface],
 ) -> Place:
-    connection = await dial(address, joining_context(root))
+    connection = await dial(network, address, Credentials(roots=(root,)))
     try:
-        if connection.identity is None or connection.identity.role is not Role.MANAGER:
-            raise PeerGone(f"{connection.remote} is no manager")
         addresses = node_addresses(request.addresses, interfaces, reached_by=connection.local)
         key = certificates.new_key()
         question = AskToJoin(

@@ -8,7 +8,6 @@ not know: how this node joins and leaves the cluster (service.py), and changes b
 from __future__ import annotations
 
 import contextlib
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -30,8 +29,9 @@ from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.replicated import NO_LEADER, ClusterLog, Member
 from engine.peers import certificates
 from engine.peers.connections import PeerConnections
-from engine.peers.frames import Orders, RaftHello
-from engine.peers.server import PeerServer, listen
+from engine.peers.frames import Orders, PeerGone, RaftHello
+from engine.peers.secure import SecureStream
+from engine.peers.server import PeerServer
 from engine.planning.swarm import PORT, PREPARING, split_address
 from engine.projections.cluster import ClusterViews
 from engine.raft.messages import PeerID
@@ -100,9 +100,9 @@ class Manager:
     async def running(self) -> AsyncIterator[Manager]:
         """Take part in the cluster during the block; afterwards another manager becomes the leader. Raises PortError if
         the log or the port cannot be used."""
-        listener = await listen(*split_address(self.addresses.listen, PORT))
-        server = PeerServer(lambda: self.identity.server_context, Gate(self))
-        async with listener, trio.open_nursery() as network:
+        listener = await self._context.ports.peers.listen(*split_address(self.addresses.listen, PORT))
+        server = PeerServer(lambda: self.identity.credentials, Gate(self))
+        async with contextlib.aclosing(listener), trio.open_nursery() as network:
             await network.start(self.connections.run)
             async with self.log.running():
                 network.start_soon(server.run, listener)
@@ -227,17 +227,17 @@ class Manager:
 
     # -- the directory of other managers (peers/connections.py) --------------------------------------------------------
 
-    def address_of(self, peer: PeerID) -> tuple[str, int] | None:
-        address = next((node.manager_address for node in self.views.nodes if node.peer == peer), "")
-        address = address or self._learned.get(peer, "")
-        return split_address(address, PORT) if address else None
+    async def dial(self, peer: PeerID) -> SecureStream:
+        node = next((node for node in self.views.nodes if node.peer == peer), None)
+        if node is not None:
+            return await self.identity.dial(node.manager_address, node.id)
+        if peer not in self._learned:
+            raise PeerGone(f"manager {peer} is not known")
+        return await self.identity.dial(self._learned[peer])
 
     def learn_address(self, peer: PeerID, address: str) -> None:
         """Store the address of a manager that has connected: a new manager has no log yet that contains the others."""
         self._learned[peer] = address
-
-    def client_context(self) -> ssl.SSLContext:
-        return self.identity.client_context
 
     def hello(self, peer: PeerID) -> RaftHello:
         return RaftHello(sender=self.log.id, to=peer, history=self.history, address=self.addresses.advertise)

@@ -216,7 +216,7 @@ class SwarmService:
             if self._membership.joined:
                 raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
             deadline = trio.current_time() + JOIN_S
-            place = await ask_to_join(request, await self._networks.interfaces())
+            place = await ask_to_join(self._context.ports.peers, request, await self._networks.interfaces())
             joined = ReportJoined(
                 at=self._context.clock.now_ns(),
                 cluster_id=place.joined.cluster_id,

@@ -17,7 +17,7 @@ from engine.aggregates.node import NodeState, NodeStatus, ReportNodeDown, Report
 from engine.aggregates.values.cluster import NodeID
 from engine.errors import PortError
 from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, ManagerKeys, Orders, Refused, Report
-from engine.peers.tls import SecureStream
+from engine.peers.secure import SecureStream
 from engine.raft.messages import PeerID
 
 if TYPE_CHECKING:

@@ -74,6 +74,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         process_table=absent,
         registry=cast(Any, NoRegistry()),
         repositories=absent,
+        peers=absent,
         begin=begin,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: None,

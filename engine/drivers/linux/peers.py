@@ -1,0 +1,117 @@
+"""TLS 1.3 over TCP between the nodes of a cluster. Implements engine/drivers/ports/peers.py.
+
+Names in certificates are not compared with addresses, because nodes may move, and the root signs only for one cluster.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+from collections.abc import Callable
+
+import trio
+
+from engine.accepting import accept_forever
+from engine.bulkhead import Bulkhead
+from engine.drivers.ports.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
+from engine.errors import Fault, PortError
+
+PROBE_S = 15
+"""The kernel probes an idle connection this often, so that one which only receives also notices a lost machine."""
+
+
+class TlsNetwork:
+    """See `PeerNetwork`."""
+
+    def __init__(self) -> None:
+        self._client = Handshakes(server=False)
+
+    async def listen(self, host: str, port: int) -> PeerListener:
+        try:
+            return _Listener((await trio.open_tcp_listeners(port, host=host))[0])
+        except OSError as error:
+            words = f"listen tcp {host}:{port}: bind: {(error.strerror or str(error)).lower()}"
+            raise PortError("listen for other nodes", words, fault=Fault.SYSTEM, errno=error.errno or 0) from error
+
+    async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:
+        try:
+            stream = await trio.open_tcp_stream(host, port)
+        except (OSError, UnicodeError) as error:
+            cause = error.__cause__ or error
+            if isinstance(cause, BaseExceptionGroup):
+                cause = cause.exceptions[0]
+            raise PeerGone(f"{host}:{port} can not be reached: {cause}") from error
+        return await self._client.secure(stream, credentials)
+
+
+class Handshakes:
+    """One side of handshakes. Keeps the context of the last credentials, which takes milliseconds to make."""
+
+    def __init__(self, *, server: bool) -> None:
+        self._server = server
+        self._last: tuple[Credentials, ssl.SSLContext] | None = None
+
+    async def secure(self, stream: trio.SocketStream, credentials: Credentials) -> Channel:
+        """Closes the stream if the handshake fails. Raises PeerGone."""
+        try:
+            if self._last is None or self._last[0] != credentials:
+                self._last = credentials, _context(credentials, server=self._server)
+            secure = trio.SSLStream(stream, self._last[1], server_side=self._server, https_compatible=True)
+            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(LOST_S * 1000))
+            stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
+            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_S)
+            await secure.do_handshake()
+            certificate = secure.getpeercert(binary_form=True) or b""
+            return Channel(secure, certificate, stream.socket.getsockname()[0], stream.socket.getpeername()[0])
+        except BaseException as error:
+            await trio.aclose_forcefully(stream)
+            if isinstance(error, trio.BrokenResourceError | OSError):
+                raise PeerGone(f"no secure connection: {error.__cause__ or error}") from error
+            raise
+
+
+class _Listener:
+    def __init__(self, listener: trio.SocketListener) -> None:
+        self._listener = listener
+        self.port: int = listener.socket.getsockname()[1]
+
+    async def serve(self, begin: Callable[[Caller], object]) -> None:
+        handshakes = Handshakes(server=True)
+        await accept_forever(self._listener, Bulkhead("other nodes"), lambda stream: begin(_Caller(stream, handshakes)))
+
+    async def aclose(self) -> None:
+        await self._listener.aclose()
+
+
+class _Caller:
+    def __init__(self, stream: trio.SocketStream, handshakes: Handshakes) -> None:
+        self._stream = stream
+        self._handshakes = handshakes
+        try:
+            self.host = str(stream.socket.getpeername()[0])
+        except OSError:
+            self.host = ""
+
+    async def handshake(self, credentials: Credentials) -> Channel:
+        return await self._handshakes.secure(self._stream, credentials)
+
+
+def _context(credentials: Credentials, *, server: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    if credentials.roots:
+        context.load_verify_locations(cadata="".join(credentials.roots))
+    if server:
+        context.verify_mode = ssl.CERT_OPTIONAL
+        context.num_tickets = 0  # sessions are not resumed, and tickets would block a client that reads nothing
+    elif not credentials.roots:
+        context.verify_mode = ssl.CERT_NONE
+    if credentials.key:
+        # OpenSSL reads keys only from files, so this one is in memory and private.
+        with os.fdopen(os.memfd_create("certificate", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+            file.write(credentials.key + credentials.certificate)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    return context

@@ -1,0 +1,57 @@
+"""A connection to another node of the cluster, with the identity in its certificate.
+
+Owns the deadline for connecting, and the check that the other side is a manager. Does not know: TLS (the port
+engine/drivers/ports/peers.py), the messages.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import trio
+
+from engine.aggregates.values.cluster import Role
+from engine.drivers.ports.peers import Channel, Credentials, PeerGone, PeerNetwork
+from engine.peers.certificates import BadCertificate, Identity, identity_of
+from engine.peers.frames import Frames
+
+CONNECT_S = 5.0
+
+
+class SecureStream(NamedTuple):
+    """identity: of the other side; None without a certificate. local, remote: IP addresses."""
+
+    frames: Frames
+    identity: Identity | None
+    local: str
+    remote: str
+
+
+async def identified(channel: Channel) -> SecureStream:
+    """Raises PeerGone, and closes the channel, if its certificate is not that of a node."""
+    frames = Frames(channel.stream)
+    try:
+        identity = identity_of(channel.certificate) if channel.certificate else None
+    except BadCertificate as error:
+        await frames.aclose()
+        raise PeerGone(f"no secure connection: {error}") from error
+    return SecureStream(frames, identity, channel.local, channel.remote)
+
+
+async def dial(
+    network: PeerNetwork, address: tuple[str, int], credentials: Credentials, node_id: str = ""
+) -> SecureStream:
+    """Connect to a manager. A worker that has taken its address is refused, although the same root signed for it.
+    node_id: accept only this node, also with the certificate that it had before its promotion.
+
+    Raises PeerGone; then nothing was sent to the other node.
+    """
+    host, port = address
+    with trio.move_on_after(CONNECT_S):
+        connection = await identified(await network.connect(host, port, credentials))
+        other = connection.identity
+        if other is not None and (other.node_id == node_id if node_id else other.role is Role.MANAGER):
+            return connection
+        await connection.frames.aclose()
+        raise PeerGone(f"{host}:{port} is not node {node_id}" if node_id else f"{host}:{port} is no manager")
+    raise PeerGone(f"{host}:{port} does not answer")
