@@ -17,7 +17,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import EVERY_DECIDER
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Recorded
 from engine.api.http.versions import ENGINE_VERSION
 from engine.clock import SystemClock

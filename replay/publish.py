@@ -16,7 +16,8 @@ from typing import TextIO
 
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import ALL_DECIDERS, EVERY_DECIDER
+from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Recorded
 from engine.eventlog.codec import EventCodec
 from replay import render

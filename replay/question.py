@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import EVERY_DECIDER
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.clock import Clock
 from engine.printable import printable_json
 from replay import render

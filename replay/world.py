@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER_DECIDERS
+from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.config import ConfigState
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded

@@ -1,4 +1,4 @@
-"""All aggregates: a tuple of deciders for a node's own log, and one for a cluster's.
+"""All aggregates: a tuple of deciders for a node's own log. cluster_catalog.py has the one for a cluster's.
 
 A decider is the key to the states of its streams: `state(CONTAINER, id)` is a `ContainerState`.
 """
@@ -73,14 +73,3 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     TRANSFER,
     VOLUME,
 )
-
-CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
-    CLUSTER,
-    CONFIG,
-    NAME,
-    NODE,
-    SECRET,
-)
-
-EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *CLUSTER_DECIDERS)))
-"""The deciders of both logs, each once."""

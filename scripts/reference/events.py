@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.catalog import EVERY_DECIDER
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Decider, Event
 
 PAGE = Path("docs/reference/events.md")

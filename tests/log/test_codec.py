@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from engine.aggregates.catalog import EVERY_DECIDER
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Cause, Event
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from scripts.reference import events

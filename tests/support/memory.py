@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from engine.aggregates.catalog import EVERY_DECIDER
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Cause, Command, Decider, Event, Reason, Recorded, Rejected
 from engine.eventlog.codec import EventCodec
 

@@ -15,8 +15,8 @@ from typing import Any, cast
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import CLUSTER_DECIDERS
 from engine.aggregates.cluster import ClusterState, EndRootRotation
+from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.membership import MembershipState
 from engine.aggregates.node import NodeState, NodeStatus, ReportNodeDown, ReportNodeReady

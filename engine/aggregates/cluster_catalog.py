@@ -1,0 +1,19 @@
+"""The deciders of a cluster's log. An engine without a cluster does not load this module."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, NAME, NODE, SECRET
+from engine.aggregates.decider import Decider
+
+CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
+    CLUSTER,
+    CONFIG,
+    NAME,
+    NODE,
+    SECRET,
+)
+
+EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *CLUSTER_DECIDERS)))
+"""The deciders of both logs, each once."""
