@@ -9,9 +9,11 @@ from __future__ import annotations
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
@@ -28,7 +30,7 @@ from engine.config.daemon import ConfigError, DaemonConfig, split_host
 from engine.daemon import process, roots, systemd
 from engine.daemon.engine import Engine
 from engine.daemon.host_reading import read_host_profile
-from engine.daemon.listeners import close_listeners, open_listeners
+from engine.daemon.listeners import check_exposure, close_listeners, open_listeners
 from engine.daemon.start_errors import explained
 from engine.drivers.linux import apparmor, requirements, user_namespaces
 from engine.drivers.linux.devices import LinuxHostDevices
@@ -55,12 +57,16 @@ from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.drivers.linux.volume.local import LocalVolumes
 from engine.drivers.linux.volume.table import VOLUME_DRIVERS
+from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import HostFacts
 from engine.drivers.registry.lazy import LateRegistry
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
 from engine.reactors.host_profile import HostProfile
+
+if TYPE_CHECKING:
+    from engine.api.http.tls import TlsTerminator
 
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
@@ -73,7 +79,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     of all tasks. Raises ConfigError if the engine cannot start."""
     process.prepare_process()
     proxies.take_over(config, os.environ)
-    first = config
+    first, tls = config, _tls(config)
     requirements.check(firewall=config.iptables)
     for line in requirements.advice():
         logger.warning(line)
@@ -84,21 +90,12 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     with trio.open_signal_receiver(*SIGNALS) as signals, _roots_held(config, id_map):
         sockets = open_listeners(config.hosts, group=config.group)
         try:
+            check_exposure(sockets, config)
             config = replace(config, storage_driver=await storage_driver(config.data_root, config.storage_driver))
             async with _engine(config, id_map) as engine:
                 process.settle_memory()
                 try:
-                    async with trio.open_nursery() as nursery:
-                        await nursery.start(partial(serve_api, grace_s=GRACE_S), engine.app, sockets)
-                        logger.info("API listens on %s", ", ".join(config.hosts))
-                        systemd.notify(systemd.READY)
-                        reload = partial(process.reload, engine, first, reread)
-                        await Bulkhead("signals").keep_up(
-                            partial(process.until_told_to_stop, signals, reload, config.exec_root)
-                        )
-                        systemd.notify(systemd.STOPPING)
-                        engine.leave_clients_attached()
-                        nursery.cancel_scope.cancel()
+                    await _serve(engine, sockets, tls, signals, partial(process.reload, engine, first, reread, tls))
                 finally:
                     close_listeners(sockets)
                 if not engine.config.live_restore and not engine.damage:
@@ -108,6 +105,37 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
                         nursery.cancel_scope.cancel()
         finally:
             close_listeners(sockets)
+
+
+async def _serve(
+    engine: Engine,
+    sockets: Sequence[socket.socket],
+    tls: TlsTerminator | None,
+    signals: AsyncIterator[int],
+    reload: Callable[[], Awaitable[None]],
+) -> None:
+    """Serve the API until a signal says to stop."""
+    config = engine.config
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(serve_api, grace_s=GRACE_S, tls=tls), engine.app, sockets)
+        logger.info("API listens on %s", ", ".join(config.hosts))
+        systemd.notify(systemd.READY)
+        run_forever(nursery, "watchdog", systemd.feed_watchdog)
+        await Bulkhead("signals").keep_up(partial(process.until_told_to_stop, signals, reload, config.exec_root))
+        systemd.notify(systemd.STOPPING)
+        engine.leave_clients_attached()
+        nursery.cancel_scope.cancel()
+
+
+def _tls(config: DaemonConfig) -> TlsTerminator | None:
+    """Raises ConfigError."""
+    if not config.tls:
+        return None
+    from engine.api.http.tls import TlsTerminator
+
+    tls = TlsTerminator(config)
+    tls.load()
+    return tls
 
 
 async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
@@ -208,6 +236,7 @@ def _drivers(
         inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
         process_table=ProcessTable(),
         registry=registry,
+        plugins=HostPlugins(config.plugin_dirs),
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
         begin=begin,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from engine.api.context import ApiContext
 from engine.api.http import versions
-from engine.api.http.app import EngineApp
+from engine.api.http.app import EngineApp, Middleware
 from engine.api.past import Past
 from engine.api.routes import (
     absent,
@@ -36,6 +36,7 @@ from engine.api.routes import (
     system,
     volumes,
 )
+from engine.config.daemon import DaemonConfig
 
 OBJECTS = (
     system, events, containers, container_views, container_update, container_streams, attach, container_logs,
@@ -50,11 +51,23 @@ READS = (container_views, images, image_transfers, networks, volumes)
 def create_app(context: ApiContext) -> EngineApp:
     app = EngineApp()
     app.oldest = versions.minimum(context.config.min_api_version)
+    app.any_host_name = context.config.tls is not None
     for module in OBJECTS:
         app.register_blueprint(module.blueprint(context))
     app.register_blueprint(absent.blueprint())
     app.past = Past(context, _reading_app).answer
     return app
+
+
+async def authorization(app: EngineApp, context: ApiContext, config: DaemonConfig) -> tuple[Middleware, ...]:
+    """Return the gate that a configuration asks for, if any. Raises ConfigError."""
+    if config.authorization_rules is None and not config.authorization_plugins:
+        return ()
+    from engine.api.authorization.gate import Gate
+
+    gate = Gate(context, config)
+    await gate.validate(app)
+    return (gate,)
 
 
 def _reading_app(context: ApiContext) -> EngineApp:

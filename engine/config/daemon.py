@@ -19,6 +19,7 @@ from engine.aggregates.container.log_options import check_log_options
 from engine.aggregates.decider import Rejected
 from engine.aggregates.values import go_values
 from engine.aggregates.values.config import LogConfig, Ulimit
+from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.printable import without_password
 
@@ -93,6 +94,17 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     live_restore: bool = True
     shutdown_timeout_s: int = 15
     labels: tuple[str, ...] = ()
+
+    tls: bool | None = None
+    """None allows tcp listeners without TLS on loopback addresses only."""
+    tlsverify: bool = False
+    tlscacert: str = ""
+    tlscert: str = ""
+    tlskey: str = ""
+    plugin_dirs: tuple[str, ...] = ("/run/docker/plugins", "/etc/docker/plugins", "/usr/lib/docker/plugins")
+    authorization_plugins: tuple[str, ...] = ()
+    authorization_rules: tuple[Rule, ...] | None = None
+    """None allows everything; an empty list allows nothing."""
 
     registry_mirrors: tuple[str, ...] = ()
     insecure_registries: tuple[str, ...] = ()
@@ -212,7 +224,7 @@ def split_host(host: str) -> tuple[str, str]:
         name, _, port = address.rpartition(":")
         if not port.isdecimal() or int(port) > 65535:
             raise ConfigError(f"invalid bind address ({without_password(host)}): a port is needed")
-        return scheme, f"{name}:{port}"
+        return scheme, f"{name or 'localhost'}:{port}"
     if scheme == "unix":
         return scheme, address or DEFAULT_HOST.removeprefix("unix://")
     if scheme == "fd":

@@ -11,6 +11,8 @@ import argparse
 import codecs
 import enum
 import json
+import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,7 @@ import msgspec
 
 from engine.aggregates.values.config import Ulimit
 from engine.api.http import versions
-from engine.config import builder
+from engine.config import authorization, builder
 from engine.config.daemon import (
     DEFAULT_CONFIG_FILE,
     DEFAULT_HOST,
@@ -41,6 +43,8 @@ other commands:
   replay why CONTAINER            why did it end, and who did that?
 
 each has a --help of its own"""
+PLAIN_PORT, TLS_PORT = 2375, 2376
+_WITHOUT_PORT = re.compile(r"tcp://([\w.-]*|\[[\w:.]*\])")
 RUNC_SHIM = "io.containerd.runc.v2"
 
 
@@ -57,6 +61,7 @@ class Kind(enum.Enum):
     ULIMITS = "ulimits"
     RUNTIMES = "runtimes"
     BUILDER = "builder"
+    RULES = "rules"
     FEATURES = "features"
     OBJECT = "object"
     ANY = "anything"
@@ -139,6 +144,14 @@ OPTIONS: tuple[Option, ...] = (
     _have("exec-root", Kind.TEXT, "directory of sockets and other state until the next boot"),
     _have("pidfile", Kind.TEXT, "file that holds the engine's process id", short="p"),
     _have("group", Kind.TEXT, "group of unix sockets", short="G"),
+    _have("tls", Kind.BOOLEAN, "TLS on tcp sockets; false allows them on any address without it"),
+    _have("tlsverify", Kind.BOOLEAN, "TLS, and clients need a certificate; the default with tls"),
+    _have("tlscacert", Kind.TEXT, "authority of the clients' certificates (~/.docker/ca.pem)"),
+    _have("tlscert", Kind.TEXT, "the engine's certificate (~/.docker/cert.pem)"),
+    _have("tlskey", Kind.TEXT, "the engine's key (~/.docker/key.pem)"),
+    _have("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
+    _have("authorization-rules", Kind.RULES, "who may do what; see docs/design/access.md", in_file_only=True),
+    _have("plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"),
     _have("debug", Kind.BOOLEAN, "log at level debug", short="D"),
     _have("log-level", Kind.TEXT, "debug, info, warn, error or fatal", short="l"),
     _have("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
@@ -240,15 +253,11 @@ OPTIONS: tuple[Option, ...] = (
         otherwise="the storage drivers have no options",
     ),
     _accept("swarm-default-advertise-addr", Kind.TEXT, "only a swarm uses it"),
-    _accept("tlscacert", Kind.TEXT, "no socket has TLS"),
-    _accept("tlscert", Kind.TEXT, "no socket has TLS"),
-    _accept("tlskey", Kind.TEXT, "no socket has TLS"),
     _accept("userland-proxy-path", Kind.TEXT, "the engine relays ports itself"),
     _refuse("allow-direct-routing", Kind.BOOLEAN, False, "containers can be reached only through published ports"),
     _refuse(
         "api-cors-header", Kind.TEXT, "", "requests from other sites are not allowed; dockerd 29 has removed the option"
     ),
-    _refuse("authorization-plugin", Kind.LIST, (), "there are no plugins", key="authorization-plugins"),
     _refuse("bridge-accept-fwmark", Kind.TEXT, "", "the firewall rules ignore packet marks"),
     _refuse("cdi-spec-dir", Kind.LIST, (), "there are no CDI devices", key="cdi-spec-dirs", also=(("",),)),
     _refuse("cpu-rt-period", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
@@ -261,8 +270,6 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
     _refuse("rootless", Kind.BOOLEAN, False, "the engine needs root"),
     _refuse("selinux-enabled", Kind.BOOLEAN, False, "containers get no SELinux labels"),
-    _refuse("tls", Kind.BOOLEAN, False, "no socket has TLS"),
-    _refuse("tlsverify", Kind.BOOLEAN, None, "no socket has TLS, which dockerd turns on for either value"),
 )
 
 
@@ -368,6 +375,11 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
                     _set(fields, option, source)
                 except ConfigError as error:
                     errors.append(str(error))
+    _complete_tls(fields)
+    try:
+        fields["hosts"] = _hosts(fields.get("hosts", ()), TLS_PORT if fields.get("tls") else PLAIN_PORT)
+    except ConfigError as error:
+        errors.append(str(error))
     if errors:
         raise ConfigError("; ".join(errors))
     config = validate(DaemonConfig(**fields))
@@ -426,8 +438,6 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         value = _cgroup_driver(value)
     if option.kind is Kind.RUNTIMES:
         value = {**fields.get(option.field, {}), **value}
-    if option.flag == "host":
-        value = _hosts(value)
     if option.flag == "storage-driver" and value == "overlayfs":
         value = "overlay2"  # containerd's name for the same file system, which Docker 29 uses
     if option.flag == "label":
@@ -437,9 +447,19 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
     fields[option.field] = value
 
 
-def _hosts(given: Sequence[str]) -> tuple[str, ...]:
+def _complete_tls(fields: dict[str, Any]) -> None:
+    """As in dockerd, either value of tlsverify turns TLS on, and TLS verifies clients unless tlsverify is false."""
+    if "tlsverify" in fields or fields.get("tls"):
+        fields.update(tls=True, tlsverify=fields.get("tlsverify", True))
+        folder = os.environ.get("DOCKER_CERT_PATH") or os.path.expanduser("~/.docker")
+        for name, file in (("tlscacert", "ca.pem"), ("tlscert", "cert.pem"), ("tlskey", "key.pem")):
+            fields[name] = os.path.abspath(fields.get(name) or f"{folder}/{file}")
+
+
+def _hosts(given: Sequence[str], default_port: int) -> tuple[str, ...]:
     """Remove duplicates, also those with different spellings. Returns the default if the list is empty (moby
     daemon/command/daemon.go, normalizeHosts)."""
+    given = [f"{host}:{default_port}" if _WITHOUT_PORT.fullmatch(host) else host for host in given]
     named = {split_host(host): host for host in reversed(given) if host.strip()}
     return tuple(reversed(named.values())) or (DEFAULT_HOST,)
 
@@ -609,6 +629,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.RUNTIMES: _runtimes,
     Kind.BUILDER: builder.read,
     Kind.DRIVER_OPTIONS: _driver_options,
+    Kind.RULES: authorization.read,
     Kind.FEATURES: _features,
     Kind.OBJECT: _object,
     Kind.ANY: lambda source: source,

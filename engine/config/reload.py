@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from engine.config.daemon import DaemonConfig
 
 RELOADABLE = (
+    "authorization_plugins",
+    "authorization_rules",
     "debug",
     "labels",
     "live_restore",

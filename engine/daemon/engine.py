@@ -22,7 +22,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.cluster import NodeDescription
 from engine.aggregates.values.drift import Outcome
 from engine.api.context import ApiContext
-from engine.api.front import create_app
+from engine.api.front import authorization, create_app
 from engine.api.http.app import EngineApp
 from engine.api.http.versions import ENGINE_VERSION
 from engine.api.operations.disk_usage import Sizes
@@ -91,8 +91,7 @@ class Engine:
             chronicle = Chronicle(self.reactor_context, self.config.data_root, self._drivers.host.facts())
             await chronicle.begin()
             await self._reactors.start(nursery)
-            self._context = self._make_context(nursery)
-            self.app = create_app(self._context)
+            await self._make_app(nursery)
             run_forever(nursery, "history keeper", self._keep_history)
             run_forever(nursery, "signs of life", chronicle.keep)
             yield self
@@ -120,9 +119,13 @@ class Engine:
         nursery = await stack.enter_async_context(_cancelled_at_exit())
         self._assemble(log, views, vault)
         self.damage = salvaged.statement
+        await self._make_app(nursery)
+        self.app.refusal = salvaged.statement
+
+    async def _make_app(self, nursery: trio.Nursery) -> None:
         self._context = self._make_context(nursery)
         self.app = create_app(self._context)
-        self.app.refusal = salvaged.statement
+        self.app.middleware = await authorization(self.app, self._context, self.config)
 
     def _assemble(self, log: Application, views: Views, vault: Vault) -> None:
         self.reactor_context = ReactorContext(
@@ -205,7 +208,8 @@ class Engine:
     async def reload(self, read: DaemonConfig) -> None:
         """Apply the reloadable settings of a configuration, and record it (SYS-04). When the event is visible, all
         parts have the new values. If it cannot be recorded, nothing changes."""
-        before = self.config
+        before, middleware = self.config, self.app.middleware
+        self.app.middleware = await authorization(self.app, self._context, read)
         self._take_up(reloaded(before, read))
         told = {**attributes(self.config), "name": self._drivers.host.facts().name}
         report = ReportReloaded(engine_id=self._context.engine_id, attributes=told)
@@ -214,6 +218,7 @@ class Engine:
                 report, cause=Cause(actor="signal:SIGHUP", correlation="reload")
             )
         except BaseException:
+            self.app.middleware = middleware
             self._take_up(before)
             raise
 

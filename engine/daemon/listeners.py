@@ -10,19 +10,24 @@ import contextlib
 import errno
 import fcntl
 import grp
+import ipaddress
 import logging
 import os
 import socket
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 
-from engine.config.daemon import ConfigError, split_host
+from engine.config.daemon import ConfigError, DaemonConfig, split_host
 
 log = logging.getLogger(__name__)
 
 BACKLOG = 1024
 SOCKET_MODE = 0o660
 SYSTEMD_FIRST_FD = 3
+
+
+class _Inherited(socket.socket):
+    """A socket of systemd. It keeps listening after the engine has ended, and clients wait there for the next one."""
 
 
 def open_listeners(
@@ -39,6 +44,20 @@ def open_listeners(
             sock.close()
         raise
     return tuple(opened)
+
+
+def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> None:
+    """Raises ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
+    for sock in sockets:
+        if sock.family == socket.AF_UNIX or config.tlsverify:
+            continue
+        host, port = sock.getsockname()[:2]
+        if config.tls is None and not ipaddress.ip_address(host).is_loopback:
+            raise ConfigError(
+                f"refusing to listen on {host}:{port} without TLS: every client that reaches it would be root on this "
+                "host. Use --tlsverify, or --tls=false if that is intended"
+            )
+        log.warning("the API on %s:%d does not verify its clients; use --tlsverify", host, port)
 
 
 def close_listeners(sockets: Sequence[socket.socket]) -> None:
@@ -115,7 +134,6 @@ def _open_tcp(address: str) -> socket.socket:
     except BaseException:
         sock.close()
         raise
-    log.warning("[DEPRECATION NOTICE]: API is accessible on http://%s without encryption", address)
     return sock
 
 
@@ -127,7 +145,7 @@ def _inherited(environment: Mapping[str, str]) -> list[socket.socket]:
             "make sure the service was started by systemd"
         )
     count = int(environment["LISTEN_FDS"])
-    sockets = [socket.socket(fileno=fd) for fd in range(SYSTEMD_FIRST_FD, SYSTEMD_FIRST_FD + count)]
+    sockets: list[socket.socket] = [_Inherited(fileno=fd) for fd in range(SYSTEMD_FIRST_FD, SYSTEMD_FIRST_FD + count)]
     for sock in sockets:
         os.set_inheritable(sock.fileno(), False)
     return sockets
@@ -157,7 +175,7 @@ def _is_served(path: str) -> bool:
 
 
 def _forget_path(sock: socket.socket) -> None:
-    if sock.family != socket.AF_UNIX:
+    if sock.family != socket.AF_UNIX or isinstance(sock, _Inherited):
         return
     path = sock.getsockname()
     if isinstance(path, str) and path and not _is_served_by_other(path, sock):

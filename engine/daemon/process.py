@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -16,6 +17,9 @@ from engine.config.reload import left_alone, log_level
 from engine.daemon import stack_dump
 from engine.daemon.engine import Engine
 from engine.errors import PortError
+
+if TYPE_CHECKING:
+    from engine.api.http.tls import TlsTerminator
 
 logger = logging.getLogger("ishmael")
 YOUNG_OBJECTS = 20_000
@@ -56,9 +60,13 @@ async def until_told_to_stop(
             return
 
 
-async def reload(engine: Engine, first: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
-    """SYS-04: apply all reloadable settings, or none and log the reason."""
+async def reload(
+    engine: Engine, first: DaemonConfig, reread: Callable[[], DaemonConfig], tls: TlsTerminator | None
+) -> None:
+    """SYS-04: apply all reloadable settings, or none and log the reason. Certificates are read again first."""
     try:
+        if tls is not None:
+            tls.load()
         read = reread()
         await engine.reload(read)
     except (ConfigError, PortError) as error:

@@ -7,6 +7,8 @@ import os
 import socket
 from collections.abc import Mapping
 
+import trio
+
 log = logging.getLogger(__name__)
 
 READY = "READY=1"
@@ -27,3 +29,14 @@ def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
         log.warning("could not notify the service manager: %s", error)
         return False
     return True
+
+
+async def feed_watchdog(environment: Mapping[str, str] = os.environ) -> None:
+    """Show the service manager that the event loop runs, until cancelled (sd_watchdog_enabled(3)). Returns at once if
+    the unit has no watchdog."""
+    interval_us, own = environment.get("WATCHDOG_USEC", ""), str(os.getpid())
+    if not interval_us.isdecimal() or not int(interval_us) or environment.get("WATCHDOG_PID", own) != own:
+        return
+    while True:
+        notify("WATCHDOG=1", environment)
+        await trio.sleep(int(interval_us) / 3e6)

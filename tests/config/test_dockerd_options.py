@@ -86,9 +86,8 @@ def test_what_changes_nothing_is_said_in_one_line_each() -> None:
     ("text", "words"),
     [
         ('{"features": {"cdi": true}}', "the option feature is not implemented by this engine: cdi"),
-        ('{"authorization-plugins": ["opa"]}', "the option authorization-plugin is not implemented"),
+        ('{"authorization-rules": [{"allow": ["*"]}]}', "a rule needs users"),
         ('{"selinux-enabled": true}', "the option selinux-enabled is not implemented"),
-        ('{"tlsverify": false}', "the option tlsverify is not implemented"),
         ('{"ip6tables": false}', "ip6tables=false is not implemented"),
         ('{"firewall-backend": "iptables"}', "the option firewall-backend is not implemented"),
         ('{"storage-opts": ["overlay2.size=10G"]}', "the option storage-opt is not implemented"),

@@ -6,22 +6,29 @@ Owns what applies to every request. The routes are blueprints (engine/api/routes
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, cast
 from urllib.parse import urlsplit
 
 import trio
 from hypercorn.typing import ASGIReceiveCallable, ASGISendCallable
 from quart import Response
+from quart.ctx import RequestContext
+from quart.typing import ResponseTypes
 from quart.wrappers.base import BaseRequestWebsocket
 from quart_trio import QuartTrio
 from quart_trio.asgi import TrioASGIHTTPConnection
 from werkzeug.routing import MapAdapter
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.api.http import errors, versions
-from engine.api.http.peer import correlation_of
+from engine.api.http import browsers, errors, versions
+from engine.api.http.peer import Peer, correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
+
+Route = Callable[[], Awaitable[Response]]
+Middleware = Callable[[EngineRequest, Route], Awaitable[Response]]
+"""Surrounds every request. The route returns its errors as responses; a middleware raises its own."""
 
 
 class RequestTasks(TrioASGIHTTPConnection):
@@ -56,6 +63,10 @@ class EngineApp(QuartTrio):
     """Why changes are refused; "" if they are allowed."""
     oldest = versions.API_VERSION_MIN
     """The oldest supported API version."""
+    middleware: tuple[Middleware, ...] = ()
+    """The outermost comes first."""
+    any_host_name = False
+    """See browsers.py."""
 
     def __init__(self) -> None:
         super().__init__("engine.api", static_folder=None)
@@ -65,6 +76,16 @@ class EngineApp(QuartTrio):
         self.before_request(self._admit)
         self.after_request(_with_common_headers)
         self.register_error_handler(Exception, errors.render)
+
+    def is_open_to(self, peer: Peer) -> bool:
+        """Whether a client's requests may be answered without this application, because no check has to see them."""
+        return not self.middleware and not peer.address
+
+    async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
+        route = cast(Route, partial(super().full_dispatch_request, request_context))
+        for each in reversed(self.middleware):
+            route = partial(_through, each, route)
+        return await route()
 
     def create_url_adapter(self, request: BaseRequestWebsocket | None) -> MapAdapter | None:
         """Match only the path, because clients of a unix socket send any Host header, or none."""
@@ -87,6 +108,8 @@ class EngineApp(QuartTrio):
         """Raises Rejected for an unsupported version, and for changes in a read-only engine."""
         request = current_request()
         state = cast(dict[str, Any], request.state)
+        if request.peer.address:
+            browsers.check(request.headers, any_name=self.any_host_name)
         state["api_version"] = versions.check(state["version"], self.oldest)
         if request.method == "OPTIONS":
             return empty(200)  # any path (API-16)
@@ -95,6 +118,13 @@ class EngineApp(QuartTrio):
         if self.past is not None and "at" in request.args:
             return await self.past(request)
         return None
+
+
+async def _through(middleware: Middleware, route: Route) -> Response:
+    try:
+        return await middleware(current_request(), route)
+    except Exception as error:
+        return await _with_common_headers(await errors.render(error))
 
 
 async def _with_common_headers(response: Response) -> Response:

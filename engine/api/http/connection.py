@@ -37,7 +37,11 @@ class Connection:
     """`await Connection(server, live, stream).run()`. live: the set of open connections, which the listener closes at
     shutdown."""
 
-    def __init__(self, server: Server, live: set[Connection], stream: trio.SocketStream) -> None:
+    def __init__(
+        self, server: Server, live: set[Connection], stream: trio.SocketStream, relayed: Peer | None = None
+    ) -> None:
+        """relayed: the client, if the stream is the plain side of its TLS connection."""
+        self._relayed = relayed
         self._server, self._live, self._stream = server, live, stream
         self._protocols: HttpProtocols
         self.idle = True
@@ -52,7 +56,7 @@ class Connection:
     async def run(self) -> None:
         self._live.add(self)
         try:
-            state = {"connection": self, "peer": Peer.of(self._stream.socket)}
+            state = {"connection": self, "peer": self._relayed or Peer.of(self._stream.socket)}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)
                 await self._read_data()
@@ -111,7 +115,8 @@ class Connection:
         elif not self._lingering:
             await self._protocols.handle(b"")
         sock = self._stream.socket
-        while sock.family == socket.AF_UNIX and not self._lingering and not _has_hung_up(sock):  # noqa: ASYNC110 - above
+        local = sock.family == socket.AF_UNIX and self._relayed is None
+        while local and not self._lingering and not _has_hung_up(sock):  # noqa: ASYNC110 - above
             await trio.sleep(HANG_UP_POLL_S)
 
     # -- called by the protocols ---------------------------------------------------------------------------------------

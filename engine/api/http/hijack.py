@@ -113,7 +113,7 @@ async def hijack(
     replaces the usual headers.
 
     Until the block is entered, an exception becomes a normal HTTP error, so make all checks before. Raises PortError
-    (NOT_IMPLEMENTED) with HTTP/2 and TLS, which have no socket to pass on.
+    (NOT_IMPLEMENTED) with HTTP/2, which has no socket to pass on.
     """
     connection = cast("Connection | None", request.state.get("connection"))
     if connection is None or request.http_version.startswith("2"):

@@ -7,17 +7,14 @@ Struct, and converted. Error messages are moby's (daemon/server/httputils/httput
 
 from __future__ import annotations
 
-import functools
 import re
-import types
-import typing
-from collections.abc import Mapping
-from typing import Any, TypeVar, Union
+from typing import Any, TypeVar
 
 import msgspec
 import trio
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.go_json import fold
 from engine.api.http.request import EngineRequest
 
 T = TypeVar("T")
@@ -30,8 +27,6 @@ TOO_DEEP = "invalid JSON: exceeded max depth"
 _AT_ONCE_BYTES_MAX = 64 << 10
 """A thread decodes longer bodies: one of a million values takes a second."""
 _decoding = trio.CapacityLimiter(1)
-_STRING_OR_LIST = frozenset({"Cmd", "Entrypoint", "CapAdd", "CapDrop"})
-"""Fields for which Go's strslice also accepts a plain string."""
 
 
 async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool = True) -> T:
@@ -46,6 +41,7 @@ async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool
         if required:
             raise Rejected(Reason.INVALID, "invalid JSON: got EOF while reading request body")
         return wanted()
+    check_content_type(content_type)  # with HTTP/2, no header announces a body
     if len(body) > _AT_ONCE_BYTES_MAX:
         return await trio.to_thread.run_sync(decode_json, body, wanted, limiter=_decoding)
     return decode_json(body, wanted)
@@ -100,58 +96,12 @@ def _check_texts(value: Any) -> None:
 def check_content_type(content_type: str) -> None:
     if not content_type:
         raise Rejected(Reason.INVALID, "malformed Content-Type header (): mime: no media type")
-    if content_type.partition(";")[0].strip().lower() != JSON:
+    if not is_json(content_type):
         raise Rejected(Reason.INVALID, f"unsupported Content-Type header ({content_type}): must be '{JSON}'")
 
 
-def fold(value: Any, wanted: Any) -> Any:
-    """Rename keys to the fields of `wanted`, and remove nulls from Structs."""
-    wanted = _without_none(wanted)
-    if isinstance(value, dict):
-        if isinstance(wanted, type) and issubclass(wanted, msgspec.Struct):
-            return _fold_struct(value, wanted)
-        if typing.get_origin(wanted) in (Mapping, dict):
-            item = typing.get_args(wanted)[1]
-            return {key: fold(inner, item) for key, inner in value.items()}
-    elif isinstance(value, list) and typing.get_origin(wanted) in (tuple, list):
-        item = typing.get_args(wanted)[0]
-        return [fold(inner, item) for inner in value]
-    return value
-
-
-def _fold_struct(value: dict[str, Any], wanted: type[msgspec.Struct]) -> dict[str, Any]:
-    fields = _fields(wanted)
-    folded: dict[str, Any] = {}
-    for key, inner in value.items():
-        field = fields.get(key) or fields.get(key.lower())
-        if field is None or inner is None:
-            continue
-        name, kind = field
-        if name in _STRING_OR_LIST and isinstance(inner, str):
-            inner = [inner]
-        folded[name] = fold(inner, kind)
-    return folded
-
-
-@functools.cache
-def _fields(wanted: type[msgspec.Struct]) -> dict[str, tuple[str, Any]]:
-    """Return (encoded name, type) by encoded name and by lower-case name. Cached, because it depends only on the
-    type."""
-    hints = typing.get_type_hints(wanted)
-    found: dict[str, tuple[str, Any]] = {}
-    for field in msgspec.structs.fields(wanted):
-        entry = (field.encode_name, hints[field.name])
-        found[field.encode_name.lower()] = entry
-    for field in msgspec.structs.fields(wanted):
-        found[field.encode_name] = (field.encode_name, hints[field.name])
-    return found
-
-
-def _without_none(kind: Any) -> Any:
-    if typing.get_origin(kind) in (Union, types.UnionType):
-        rest = [part for part in typing.get_args(kind) if part is not type(None)]
-        return rest[0] if len(rest) == 1 else kind
-    return kind
+def is_json(content_type: str) -> bool:
+    return content_type.partition(";")[0].strip().lower() == JSON
 
 
 def _has_body(request: EngineRequest) -> bool:

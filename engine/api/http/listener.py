@@ -8,14 +8,21 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
 from engine.accepting import accept_forever
 from engine.api.http.app import EngineApp
 from engine.api.http.connection import Connection
+from engine.api.http.peer import Peer
 from engine.api.http.protocols import Server
 from engine.bulkhead import Bulkhead
+
+if TYPE_CHECKING:
+    from engine.api.http.tls import TlsTerminator
+
+_broken_tls = Bulkhead("a TLS connection")
 
 
 async def serve_api(
@@ -23,6 +30,7 @@ async def serve_api(
     sockets: Sequence[socket.socket],
     *,
     grace_s: float = 5.0,
+    tls: TlsTerminator | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled. Then accept no more connections, close idle ones, give requests in progress `grace_s`, and
@@ -31,8 +39,12 @@ async def serve_api(
     live: set[Connection] = set()
     server = Server(app)
 
-    async def handle(stream: trio.SocketStream) -> None:
-        await Connection(server, live, stream).run()
+    async def handle(stream: trio.SocketStream, relayed: Peer | None = None) -> None:
+        if tls is None or stream.socket.family == socket.AF_UNIX:
+            await Connection(server, live, stream, relayed).run()
+        else:
+            with _broken_tls.contain():
+                await tls.serve(stream, handle)
 
     listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock.dup())) for sock in sockets]
     closing = trio.Event()

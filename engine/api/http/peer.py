@@ -14,6 +14,7 @@ from typing import Any
 
 from engine.printable import printable
 
+SO_PEERGROUPS = 59
 NOBODY_LOGGED_IN = 0xFFFFFFFF
 
 
@@ -21,8 +22,11 @@ class Peer:
     """The process at the other end. The path of its executable is read only when it is needed: most requests only read,
     and only commands record their actor."""
 
-    def __init__(self, *, uid: int = -1, gid: int = -1, pid: int = 0, address: str = "") -> None:
+    def __init__(self, *, uid: int = -1, gid: int = -1, pid: int = 0, address: str = "", sock: Any = None) -> None:
         self.uid, self.gid, self.pid, self.address = uid, gid, pid, address
+        self.certificate = self.common_name = ""
+        """Of a client that TLS has verified; the certificate in PEM."""
+        self._socket = sock
         self._actor = ""
 
     @classmethod
@@ -31,15 +35,22 @@ class Peer:
         connected."""
         if sock.family == socket.AF_UNIX:
             pid, uid, gid = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            return cls(uid=uid, gid=gid, pid=pid)
+            return cls(uid=uid, gid=gid, pid=pid, sock=sock)
         host, port = sock.getpeername()[:2]
         return cls(address=f"{host}:{port}")
 
+    def groups(self) -> tuple[int, ...]:
+        """Return all groups that the client of an open unix socket had when it connected. Raises OSError for more than
+        256."""
+        return (self.gid, *memoryview(self._socket.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, 1024)).cast("I"))
+
     @property
     def actor(self) -> str:
-        """Return `uid=0 gid=0 pid=412 user=root login=carol exe=/usr/bin/docker`, or `tcp:127.0.0.1:5333`, as of the
-        first call. login: the user who started the session, if that is another one (sudo). Unknown parts are omitted,
-        and all parts about the process if it has ended."""
+        """Return `uid=0 gid=0 pid=412 user=root login=carol exe=/usr/bin/docker`, `tls:carol` or `tcp:127.0.0.1:5333`,
+        as of the first call. login: the user who started the session, if that is another one (sudo). Unknown parts are
+        omitted, and all parts about the process if it has ended."""
+        if self.certificate:
+            return f"tls:{printable(self.common_name)}"
         if not self._actor:
             self._actor = f"tcp:{self.address}" if self.address else self._describe()
         return self._actor

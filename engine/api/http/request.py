@@ -16,6 +16,8 @@ from quart_trio.wrappers.request import TrioRequest
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import RequestEntityTooLarge
 
+from engine.api.actions import UNKNOWN, action_of
+from engine.api.http.peer import Peer
 from engine.api.http.versions import ApiVersion
 
 BODY_UNREAD_BYTES_MAX = 1 << 20
@@ -81,6 +83,16 @@ class Body:
                 raise RequestEntityTooLarge("http: request body too large")
         return bytes(whole)
 
+    async def peek(self) -> bytes:
+        """Return the body, or more than 4 MiB of it, and leave it for the route."""
+        seen = bytearray()
+        async for part in self:
+            seen += part
+            if len(seen) > WHOLE_BODY_BYTES_MAX:
+                break
+        self._data[:0] = seen
+        return bytes(seen)
+
     async def _more(self) -> None:
         self._arrived = trio.Event()
         await self._arrived.wait()
@@ -96,6 +108,15 @@ class EngineRequest(TrioRequest):
     def state(self) -> Mapping[str, Any]:
         """peer, connection: the client's. correlation: the request's id in the log."""
         return cast(Mapping[str, Any], self.scope["state"])
+
+    @property
+    def peer(self) -> Peer:
+        return cast(Peer, self.state.get("peer") or Peer())
+
+    @property
+    def action(self) -> str:
+        """What the request does: `container.stop`."""
+        return UNKNOWN if self.url_rule is None else action_of(self.method, self.url_rule.rule)
 
     @property
     def api_version(self) -> ApiVersion:

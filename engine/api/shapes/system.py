@@ -101,7 +101,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         "Plugins": {
             "Volume": list(facts.volume_drivers),
             "Network": list(facts.network_drivers),
-            "Authorization": None,
+            "Authorization": list(config.authorization_plugins) or None,
             "Log": list(facts.log_drivers),
         },
         **{key: limit in host.limits for key, limit in _LIMIT_KEYS.items()},
@@ -244,9 +244,10 @@ def warnings(facts: InfoFacts) -> list[str]:
     if not facts.host.ip_forwarding:
         found.append("WARNING: IPv4 forwarding is disabled")
     for host in facts.config.hosts:
-        if host.startswith("tcp://"):
+        if host.startswith("tcp://") and not facts.config.tlsverify:
+            scheme, lack = ("https", "TLS client verification") if facts.config.tls else ("http", "encryption")
             found.append(
-                f"WARNING: API is accessible on http://{host.removeprefix('tcp://')} without encryption.\n"
+                f"WARNING: API is accessible on {scheme}://{host.removeprefix('tcp://')} without {lack}.\n"
                 "         Access to the remote API is equivalent to root access on the host. Refer\n"
                 "         to the 'Docker daemon attack surface' section in the documentation for\n"
                 "         more information: https://docs.docker.com/go/attack-surface/"

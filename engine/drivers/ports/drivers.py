@@ -15,6 +15,7 @@ from engine.drivers.ports.identities import HostDevices, Identities
 from engine.drivers.ports.logs import Logs
 from engine.drivers.ports.network import Networks, Resolver, Sandboxes
 from engine.drivers.ports.peers import PeerNetwork
+from engine.drivers.ports.plugins import Plugins
 from engine.drivers.ports.registry import Registry
 from engine.drivers.ports.repositories import Repositories
 from engine.drivers.ports.runtime import Meter, Runtime, Streams
@@ -59,6 +60,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     """Compare networks and mounts with the log."""
     process_table: ProcessTable
     registry: Registry
+    plugins: Plugins
     repositories: Repositories
     peers: PeerNetwork
     begin: Callable[[trio.Nursery], Awaitable[None]]

@@ -8,6 +8,7 @@ import trio
 
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.values.platform import Platform
+from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.drivers import Drivers
 from engine.oci.spec import HostTraits
 from engine.planning.transactions import EphemeralRange
@@ -51,6 +52,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
 
     absent = cast(Any, None)  # not used by simulated clients
     return Drivers(
+        plugins=HostPlugins(()),
         host=SimulatedHost(),
         runtime=runtime,
         streams=runtime,

@@ -1,0 +1,1 @@
+"""Decides who may do what: built-in rules, then plugins. Imported only by an engine that has either."""

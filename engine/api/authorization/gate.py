@@ -1,0 +1,104 @@
+"""The gate before every route: the rules of daemon.json, then the plugins in their order (API-14, WIN-26).
+
+Owns: that order, the names of a client, and the record of each denial.
+"""
+
+from __future__ import annotations
+
+import functools
+import grp
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from quart import Response
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.refusal import Refusal
+from engine.api.actions import PING, action_of
+from engine.api.authorization import plugins
+from engine.api.context import ApiContext
+from engine.api.http.app import EngineApp, Route
+from engine.api.http.hijack import HIJACKED
+from engine.api.http.peer import Peer, user_name
+from engine.api.http.request import EngineRequest
+from engine.api.operations.refusals import Refusals
+from engine.api.params import cause_of
+from engine.config.authorization import Client, denial, idle_patterns
+from engine.config.daemon import ConfigError, DaemonConfig
+from engine.drivers.ports.plugins import AUTHORIZATION
+from engine.errors import PortError
+
+
+class Gate:
+    """A middleware for one configuration. A reload makes a new one."""
+
+    def __init__(self, context: ApiContext, config: DaemonConfig) -> None:
+        self._context = context
+        self._rules = config.authorization_rules
+        self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
+        self._refusals = Refusals(context)
+
+    async def validate(self, app: EngineApp) -> None:
+        """Raises ConfigError if a rule names no action of this API, or if a plugin does not answer."""
+        routes = [(method, rule.rule) for rule in app.url_map.iter_rules() for method in rule.methods or ()]
+        actions = [action_of(method, route) for method, route in routes if method != "OPTIONS"]
+        if idle := idle_patterns(self._rules or (), actions):
+            raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(idle)}")
+        for name in self._plugins:
+            try:
+                await self._context.ports.plugins.find(name, AUTHORIZATION, patient=True)
+            except PortError as error:
+                raise ConfigError(f"error validating authorization plugin: {error.message}") from error
+        user_name.cache_clear()
+        _group_name.cache_clear()
+
+    async def __call__(self, request: EngineRequest, route: Route) -> Response:
+        """Raises Rejected(FORBIDDEN), or PortError if a plugin fails: then nothing is allowed either."""
+        async with self._recording(request):
+            self._check_rules(request)
+        if not self._plugins:
+            return await route()
+        port = self._context.ports.plugins
+        async with self._recording(request):
+            question = await plugins.question_of(request)
+            await plugins.ask(port, self._plugins, plugins.REQUEST, question)
+        response = await route()
+        if response is not HIJACKED:
+            async with self._recording(request):
+                await plugins.ask(
+                    port, self._plugins, plugins.RESPONSE, await plugins.with_response(question, response)
+                )
+        return response
+
+    def _check_rules(self, request: EngineRequest) -> None:
+        """Root can edit the rules anyway, and every client begins with a ping."""
+        peer = request.peer
+        if self._rules is None or peer.uid == 0 or request.action == PING:
+            return
+        if why := denial(self._rules, _client(peer), request.action):
+            raise Rejected(Reason.FORBIDDEN, f"authorization denied: {why}")
+
+    @asynccontextmanager
+    async def _recording(self, request: EngineRequest) -> AsyncIterator[None]:
+        try:
+            yield
+        except (Rejected, PortError) as error:
+            subject = str(next(iter((request.view_args or {}).values()), request.args.get("name", "")))
+            refusal = Refusal(action=request.action, subject=subject, message=error.message, denied=True)
+            await self._refusals.record(refusal, cause_of(request))
+            raise
+
+
+def _client(peer: Peer) -> Client:
+    if peer.address:
+        return Client(certificates=(peer.common_name,) if peer.certificate else ())
+    groups = [name for gid in peer.groups() for name in (str(gid), _group_name(gid))]
+    return Client(users=tuple(filter(None, (str(peer.uid), user_name(peer.uid)))), groups=tuple(filter(None, groups)))
+
+
+@functools.lru_cache(maxsize=1024)
+def _group_name(gid: int) -> str:
+    try:
+        return grp.getgrgid(gid).gr_name
+    except KeyError:
+        return ""

@@ -1,0 +1,35 @@
+"""Keeps web pages away from a tcp listener. Pure.
+
+A page of any site can make the browser send requests to 127.0.0.1, and `POST /build?remote=...` needs no header that a
+page cannot set. By changing the address of its own name (DNS rebinding), a page can also read the responses.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+
+from werkzeug.datastructures import Headers
+
+from engine.aggregates.decider import Reason, Rejected
+
+
+def check(headers: Headers, *, any_name: bool) -> None:
+    """Raises Rejected(FORBIDDEN) for a request that a web page may have made. any_name: clients may know this host by
+    a name, because its certificate proves the name or the administrator has chosen so."""
+    host, origin = headers.get("Host", ""), headers.get("Origin")
+    foreign = origin is not None and origin.partition("://")[2] != host
+    if foreign or headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
+        raise Rejected(Reason.FORBIDDEN, "requests from web pages are not allowed")
+    if not any_name and not is_unbindable(host):
+        words = f"the host name {host} is not allowed without TLS: use an address, or start the engine with --tls=false"
+        raise Rejected(Reason.FORBIDDEN, words)
+
+
+def is_unbindable(host: str) -> bool:
+    """Return whether a Host header has an address or `localhost`, which no name server can redirect (RFC 6761)."""
+    name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return name.lower() in ("", "localhost", "api.moby.localhost")
+    return True

@@ -1,0 +1,147 @@
+"""TLS on tcp listeners (API-12).
+
+A TLS session cannot be passed to another process, but a hijacked connection must be. So this module ends TLS and
+relays the plain bytes to a socket pair, whose other end is served like any connection. Does not know: HTTP.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import cast
+
+import trio
+
+from engine.api.http.connection import LINGER_S, READ_BYTES
+from engine.api.http.peer import Peer
+from engine.config.daemon import ConfigError, DaemonConfig
+
+logger = logging.getLogger("ishmael.tls")
+HANDSHAKE_S = 10.0
+HANDSHAKES_MAX = 256
+"""One more ends the oldest, so that silent strangers can neither use up descriptors nor keep clients out."""
+COMPLAINTS_APART_S = 1.0
+_GONE = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
+
+
+def server_context(config: DaemonConfig) -> ssl.SSLContext:
+    """Read certificate, key and authority. Raises ConfigError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
+    context.set_alpn_protocols(["http/1.1"])
+    try:
+        # Without a password, OpenSSL would ask for one on the terminal.
+        context.load_cert_chain(config.tlscert, config.tlskey, password="")
+    except OSError as error:
+        files = f'cert: "{config.tlscert}", key: "{config.tlskey}"'
+        raise ConfigError(f"invalid TLS configuration: could not load X509 key pair ({files}): {error}") from error
+    if config.tlsverify:
+        context.verify_mode = ssl.CERT_REQUIRED
+        try:
+            context.load_verify_locations(config.tlscacert)
+        except OSError as error:
+            words = f'could not read CA certificate "{config.tlscacert}": {error}'
+            raise ConfigError(f"invalid TLS configuration: {words}") from error
+    return context
+
+
+class TlsTerminator:
+    """Ends the TLS of all tcp listeners. `load` comes before the first connection."""
+
+    def __init__(self, config: DaemonConfig) -> None:
+        self._config = config
+        self._context: ssl.SSLContext
+        self._handshakes: dict[trio.CancelScope, None] = {}
+        self._quiet_until = 0.0
+
+    def load(self) -> None:
+        """Read the files for new connections. Raises ConfigError; the former certificates then stay in use."""
+        self._context = server_context(self._config)
+
+    async def serve(
+        self, stream: trio.SocketStream, handle: Callable[[trio.SocketStream, Peer], Awaitable[None]]
+    ) -> None:
+        """Call `handle` with the plain side of a connection, and relay until every process has closed that side."""
+        with stream.socket, contextlib.suppress(*_GONE):
+            peer = Peer.of(stream.socket)
+            secure = trio.SSLStream(stream, self._context, server_side=True)
+            if not await self._handshake(secure, peer):
+                return
+            ours, theirs = trio.socket.socketpair()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(handle, trio.SocketStream(theirs), peer)
+                with ours, contextlib.suppress(*_GONE):
+                    await _relay(secure, trio.SocketStream(ours))
+                    await _close(secure)
+
+    async def _handshake(self, secure: trio.SSLStream[trio.SocketStream], peer: Peer) -> bool:
+        """Return whether the client is admitted, and add its certificate to `peer`."""
+        if len(self._handshakes) >= HANDSHAKES_MAX:
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
+            oldest.cancel()
+        with trio.move_on_after(HANDSHAKE_S) as scope:
+            self._handshakes[scope] = None
+            try:
+                await secure.do_handshake()
+            except trio.BrokenResourceError as error:
+                if trio.current_time() >= self._quiet_until:
+                    self._quiet_until = trio.current_time() + COMPLAINTS_APART_S
+                    logger.warning("TLS handshake error from %s: %s", peer.address, error.__cause__)
+                await _send_alert(secure)
+                return False
+            finally:
+                self._handshakes.pop(scope, None)
+            if certificate := secure.getpeercert(binary_form=True):
+                names = [
+                    value for part in secure.getpeercert()["subject"] for key, value in part if key == "commonName"
+                ]
+                peer.certificate, peer.common_name = ssl.DER_cert_to_PEM_cert(certificate), names[-1] if names else ""
+            return True
+        return False
+
+
+async def _send_alert(secure: trio.SSLStream[trio.SocketStream]) -> None:
+    """trio drops the alert of a failed handshake, so that a client would report a reset and not `bad certificate`."""
+    await secure.transport_stream.send_all(cast(ssl.MemoryBIO, vars(secure)["_outgoing"]).read())
+    await _linger(secure.transport_stream)
+
+
+async def _relay(secure: trio.SSLStream[trio.SocketStream], plain: trio.SocketStream) -> None:
+    """The client's close_notify ends only its input, as `docker run -i` needs it."""
+
+    async def inward() -> None:
+        try:
+            while data := await secure.receive_some(READ_BYTES):
+                with contextlib.suppress(*_GONE):  # the response may still be on its way
+                    await plain.send_all(data)
+        except _GONE:
+            nursery.cancel_scope.cancel()
+        with contextlib.suppress(*_GONE):
+            await plain.send_eof()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(inward, name="TLS input")
+        with contextlib.suppress(*_GONE):
+            while data := await plain.receive_some(READ_BYTES):
+                await secure.send_all(data)
+        nursery.cancel_scope.cancel()
+
+
+async def _close(secure: trio.SSLStream[trio.SocketStream]) -> None:
+    with secure.transport_stream.socket.dup() as kept:
+        with trio.move_on_after(HANDSHAKE_S):
+            await secure.aclose()
+        await _linger(trio.SocketStream(kept))
+
+
+async def _linger(stream: trio.SocketStream) -> None:
+    """Closing with unread input would reset the connection, and the client would lose the last bytes."""
+    await stream.send_eof()
+    with trio.move_on_after(LINGER_S):
+        while await stream.receive_some(READ_BYTES):
+            pass

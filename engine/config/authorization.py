@@ -1,0 +1,71 @@
+"""The rules of the built-in authorization, as in daemon.json, and their decision. Pure. See docs/design/access.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
+
+import msgspec
+
+ANYBODY = "*"
+
+
+class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """users, groups: names or numbers, of clients of a unix socket. certificates: common names. `*` is any of its kind.
+    anonymous: tcp clients without a certificate. allow, deny: shell patterns of actions (`container.*`)."""
+
+    name: str = ""
+    users: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
+    certificates: tuple[str, ...] = ()
+    anonymous: bool = False
+    allow: tuple[str, ...] = ()
+    deny: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not (self.users or self.groups or self.certificates or self.anonymous):
+            raise ValueError("a rule needs users, groups, certificates or anonymous")
+        if not (self.allow or self.deny):
+            raise ValueError("a rule needs allow or deny")
+
+
+class Client(msgspec.Struct, frozen=True, kw_only=True):
+    """All names under which a rule can know a client. It has none if it is anonymous."""
+
+    users: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
+    certificates: tuple[str, ...] = ()
+
+
+def read(source: object) -> tuple[Rule, ...]:
+    """Raises msgspec.ValidationError."""
+    return msgspec.convert(source, tuple[Rule, ...])
+
+
+def denial(rules: Sequence[Rule], client: Client, action: str) -> str:
+    """Return why an action is denied, or "". The first rule that names the client and the action decides, with `deny`
+    before `allow`. Without such a rule, the action is denied."""
+    for number, rule in enumerate(rules, 1):
+        if _applies(rule, client):
+            if _matches(rule.deny, action):
+                return f"rule {rule.name or number} denies {action}"
+            if _matches(rule.allow, action):
+                return ""
+    return f"no rule allows {action}"
+
+
+def idle_patterns(rules: Iterable[Rule], actions: Sequence[str]) -> list[str]:
+    """Return the patterns that match no action. A misspelled `deny` would allow what it is meant to deny."""
+    patterns = (pattern for rule in rules for pattern in (*rule.allow, *rule.deny))
+    return [pattern for pattern in patterns if not any(fnmatchcase(action, pattern) for action in actions)]
+
+
+def _applies(rule: Rule, client: Client) -> bool:
+    if client == Client():
+        return rule.anonymous
+    pairs = ((rule.users, client.users), (rule.groups, client.groups), (rule.certificates, client.certificates))
+    return any(name in wanted or ANYBODY in wanted for wanted, names in pairs for name in names)
+
+
+def _matches(patterns: Iterable[str], action: str) -> bool:
+    return any(fnmatchcase(action, pattern) for pattern in patterns)

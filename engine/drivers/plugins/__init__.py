@@ -1,0 +1,1 @@
+"""Plugins: other programs that extend the engine. See docs/design/plugins.md."""

@@ -1,0 +1,81 @@
+"""Port Plugins: the plugins of this host by name (PLG-01, PLG-02).
+
+Owns: the handshake, and what is known of each plugin. discovery.py and client.py are imported at the first use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from engine.drivers.ports.plugins import A, Answer, Plugin, not_found
+from engine.errors import Fault, PortError
+
+if TYPE_CHECKING:
+    import ssl
+
+PATIENCE_S = 15.0
+_LOOK_AGAIN_S = 0.2
+
+
+class _Manifest(Answer, frozen=True):
+    implements: tuple[str, ...] = ()
+
+
+class HostPlugins:
+    """See engine/drivers/ports/plugins.py. patience_s: how long a plugin may take to appear or to listen again."""
+
+    def __init__(self, folders: Sequence[str], patience_s: float = PATIENCE_S) -> None:
+        self._folders, self._patience_s = folders, patience_s
+        self._known: dict[str, Plugin] = {}
+        self._tls: dict[str, ssl.SSLContext | None] = {}
+
+    async def find(self, name: str, kind: str, *, patient: bool = False) -> Plugin:
+        plugin = await self._activated(name, patient=patient)
+        if kind not in plugin.kinds:
+            words = f'plugin "{name}" does not provide "{kind}" capability'
+            raise PortError("find plugin", words, fault=Fault.NOT_FOUND)
+        return plugin
+
+    async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
+        plugin = await self._activated(name, patient=True)
+        try:
+            return await self._call(plugin, method, request, answer)
+        except PortError as error:
+            if error.retriable and not plugin.folders:
+                self._known.pop(name, None)  # it may come back at another address
+            raise
+
+    def active(self, kind: str) -> tuple[str, ...]:
+        return tuple(sorted({plugin.name for plugin in self._known.values() if kind in plugin.kinds}))
+
+    def register(self, name: str, plugin: Plugin | None) -> None:
+        if plugin is None:
+            self._known.pop(name, None)
+        else:
+            self._known[name] = plugin
+
+    async def _activated(self, name: str, *, patient: bool) -> Plugin:
+        from engine.drivers.plugins.discovery import discover
+
+        deadline = trio.current_time() + (self._patience_s if patient else 0)
+        while name not in self._known:
+            if found := discover(name, self._folders):
+                address, self._tls[name] = found
+                plugin = Plugin(name=name, address=address)
+                manifest = await self._call(plugin, "Plugin.Activate", None, _Manifest)
+                self._known[name] = replace(plugin, kinds=frozenset(map(str.lower, manifest.implements)))
+            elif trio.current_time() < deadline:
+                await trio.sleep(_LOOK_AGAIN_S)
+            else:
+                raise not_found(name)
+        return self._known[name]
+
+    async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A]) -> A:
+        from engine.drivers.plugins import client
+
+        status, body = await client.post(plugin.address, self._tls.get(plugin.name), method, request, self._patience_s)
+        return client.decode(method, status, body, answer)

@@ -1,0 +1,74 @@
+"""One call of a plugin: JSON in a POST, with limits of time and size. Source: moby pkg/plugins/client.go.
+
+Each call has a connection of its own, so that a plugin that was restarted never gets a request twice or not at all.
+"""
+
+from __future__ import annotations
+
+import ssl
+
+import httpcore
+import msgspec
+import trio
+
+from engine.aggregates.values.go_json import fold
+from engine.drivers.ports.plugins import A
+from engine.errors import Fault, PortError
+
+MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"
+CALL_S = 30.0
+SLOW_CALL_S = {"VolumeDriver.Create": 120.0, "VolumeDriver.Mount": 120.0, "VolumeDriver.Remove": 60.0}
+ANSWER_BYTES_MAX = 1 << 20
+MESSAGE_LENGTH_MAX = 1024
+_WAIT_S_MIN, _WAIT_S_MAX = 0.02, 1.0
+_BROKEN = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.UnsupportedProtocol, OSError, ValueError, TypeError)
+
+
+async def post(
+    address: str, tls: ssl.SSLContext | None, method: str, request: object, patience_s: float
+) -> tuple[int, bytes]:
+    """Return status and body. Connecting is tried again for `patience_s`. Raises PortError, retriable if the plugin has
+    not seen the request."""
+    deadline, wait_s = trio.current_time() + patience_s, _WAIT_S_MIN
+    body = b"" if request is None else msgspec.json.encode(request)
+    while True:
+        try:
+            with trio.fail_after(SLOW_CALL_S.get(method, CALL_S)):
+                return await _post_once(address, tls, method, body)
+        except httpcore.ConnectError as error:
+            if trio.current_time() >= deadline:
+                raise PortError(method, f"{method}: cannot connect to {address}: {error}", retriable=True) from error
+        except trio.TooSlowError as error:
+            raise PortError(method, f"{method}: context deadline exceeded") from error
+        except _BROKEN as error:
+            raise PortError(method, f"{method}: {str(error)[:MESSAGE_LENGTH_MAX] or 'connection lost'}") from error
+        await trio.sleep(wait_s)
+        wait_s = min(2 * wait_s, _WAIT_S_MAX)
+
+
+async def _post_once(address: str, tls: ssl.SSLContext | None, method: str, body: bytes) -> tuple[int, bytes]:
+    path = address.removeprefix("unix://") if address.startswith("unix://") else None
+    url = f"{'http://plugin.moby.localhost' if path else address.rstrip('/')}/{method}"
+    headers = [(b"Accept", MEDIA_TYPE), (b"Content-Type", MEDIA_TYPE)]
+    async with httpcore.AsyncConnectionPool(uds=path, ssl_context=tls) as pool:
+        async with pool.stream("POST", url, headers=headers, content=body) as response:
+            answer = bytearray()
+            async for part in response.aiter_stream():
+                answer += part
+                if len(answer) > ANSWER_BYTES_MAX:
+                    raise PortError(method, f"{method}: the response is longer than {ANSWER_BYTES_MAX} bytes")
+            return response.status, bytes(answer)
+
+
+def decode(method: str, status: int, body: bytes, wanted: type[A]) -> A:
+    """Raises PortError for an error of the plugin: NOT_IMPLEMENTED if it does not have the method."""
+    text = body.decode(errors="replace").strip()
+    fault = Fault.NOT_IMPLEMENTED if status == 404 else Fault.SYSTEM
+    try:
+        answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, wanted), wanted)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        words = f"invalid response: {error}" if status == 200 else text
+        raise PortError(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", fault=fault) from error
+    if answer.err or status != 200:
+        raise PortError(method, f"{method}: {(answer.err or text)[:MESSAGE_LENGTH_MAX]}", fault=fault)
+    return answer

@@ -1,0 +1,60 @@
+"""Discovery, handshake and calls of plugins, also of broken ones."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.drivers.plugins.catalog import HostPlugins
+from engine.drivers.plugins.client import decode
+from engine.drivers.ports.plugins import LOG, VOLUME, Answer
+from engine.errors import PortError
+from tests.support.plugins import Stub
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as short:
+        yield Path(short)
+
+
+async def test_plugins_are_found_by_their_files_and_activated_once(folder: Path) -> None:
+    """PLG-01, PLG-02."""
+    plugins, stub, tcp = HostPlugins([str(folder)]), Stub("VolumeDriver"), socket.create_server(("127.0.0.1", 0))
+    (folder / "a").mkdir()
+    (folder / "b.spec").write_text(f"unix://{folder}/a/a.sock\n")
+    (folder / "c.json").write_text(json.dumps({"Name": "c", "Addr": f"tcp://127.0.0.1:{tcp.getsockname()[1]}"}))
+    (folder / "d.json").write_text("[")
+    with stub.serving(folder / "a/a.sock"), stub.serving(tcp):
+        for name in "abcabc":
+            await plugins.find(name, VOLUME)
+        assert (plugins.active(VOLUME), len(stub.calls)) == (("a", "b", "c"), 3)
+        assert stub.headers["Accept"] == "application/vnd.docker.plugins.v1.2+json"
+        for name, words in (("a", "does not provide"), ("d", "invalid plugin file"), ("a/a", "not found")):
+            with pytest.raises(PortError, match=words):
+                await plugins.find(name, LOG)
+
+
+async def test_a_broken_plugin_fails_only_its_call(folder: Path) -> None:
+    plugins, stub, head = HostPlugins([str(folder)], patience_s=0), Stub("VolumeDriver"), b"HTTP/1.0 200 OK\r\n\r\n"
+    with stub.serving(folder / "a.sock"):
+        for answer in (b"", b"noise\r\n\r\n", head + b"[" * 100_000, head + b" " * (2 << 20) + b"{}", {"err": "no"}):
+            stub.methods["Get"] = lambda _: answer
+            with pytest.raises(PortError, match="^VolumeDriver.Get: "):
+                await plugins.call("a", "VolumeDriver.Get", {}, Answer)
+    with pytest.raises(PortError, match="cannot connect"):
+        await plugins.call("a", "VolumeDriver.Get", {}, Answer)
+
+
+@given(st.sampled_from([200, 404, 500]), st.binary() | st.from_regex(rb'\{"[eE]rr":(null|\d+|".*"|\[\])\}'))
+def test_any_response_is_an_answer_or_an_error(status: int, body: bytes) -> None:
+    with contextlib.suppress(PortError):
+        assert decode("Get", status, body, Answer) == Answer()
