@@ -6,6 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
+RUNNER := engine/drivers/linux/runtime/supervisor/runner
 PACKAGES := python3-venv busybox-static nftables libnftables1 iproute2 procps tini e2fsprogs
 
 .PHONY: demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft guest hunt
@@ -17,22 +18,24 @@ test: setup tools check
 	$(BIN)/python -m pytest -n 2 --dist loadfile
 
 # Long crash tests: 50 kills at random moments, 100 kills during transfers of images, 200 networks with 500 endpoints,
-# 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12.
+# 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12. Then the kills again
+# without the runner.
 crash: setup tools
 	ISHMAEL_CRASHES=50 ISHMAEL_IMAGE_CRASHES=100 ISHMAEL_NETWORKS=200 ISHMAEL_CRASH_SAMPLE=6 \
 	  $(BIN)/python -m pytest tests/crash -s
 	ISHMAEL_FAULT_SEEDS=200 $(BIN)/python -m pytest tests/reactors/images/test_faulty_networks.py
+	ISHMAEL_RUNNER=off $(BIN)/python -m pytest tests/crash
 
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
 races: setup tools
 	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/compat/test_answers.py
 
-# A hostile process inspects every process that enters its container: about 20,000 execs, with health probes, copies and
-# shared pids in between; 1,250 execs with runc. The suite tries 40 of each kind.
-HUNT ?= 5000
+# A hostile process inspects every process that enters its container: 10,000 execs in each of the two ways and 1,000 with
+# runc, with health probes, copies and starts in between. The suite tries 40.
+HUNT ?= 10000
 hunt: setup tools
-	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/compat/test_hostile_watchers.py -k shows
+	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/compat/test_hostile_watchers.py -s -k enters
 
 # Whole engines in one process, by seed, on a simulated machine with faults. One takes a quarter of a second. Failed
 # seeds are printed, and `python -m tests.simulation SEED` repeats one.
@@ -83,7 +86,13 @@ docs: setup
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
 	$(BIN)/python -m tests.support.rows
 
-setup: $(SYSTEM) $(SETUP)
+setup: $(SYSTEM) $(SETUP) $(RUNNER).bin
+
+# Optional: without it, the interpreter makes the first steps of containers (docs/design/runtime.md).
+$(RUNNER).bin: $(RUNNER).c
+	@rm -f $@
+	@command -v $(firstword $(CC)) >/dev/null && $(CC) -O2 -Wall -Wextra -static -s -o $@ $< \
+	  || echo "No working C compiler: containers will start some milliseconds later"
 
 # Debian packages for the engine, for the first container, and for the tests with a full disk.
 $(SYSTEM): Makefile

@@ -11,6 +11,7 @@ from hypothesis import settings
 
 from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixture
 from tests.support.engine import Engine
+from tests.support.ways import WAYS, way_chosen
 
 # Machines are shared and busy: a slow example is not a failure.
 settings.register_profile("ishmael", deadline=None)
@@ -28,6 +29,18 @@ def engines_leave_nothing_behind() -> Iterator[None]:
     while left := [leak for engine in Engine.made for leak in engine.leaks()]:
         assert time.monotonic() < deadline, "engines under test left behind:\n" + "\n".join(left)
         time.sleep(0.05)
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if metafunc.definition.get_closest_marker("both_ways"):
+        metafunc.parametrize("way", WAYS, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def way(request: pytest.FixtureRequest) -> Iterator[str]:
+    """See tests/support/ways.py."""
+    with way_chosen(getattr(request, "param", "")) as chosen:
+        yield chosen
 
 
 @pytest.fixture(scope="module")

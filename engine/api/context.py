@@ -24,7 +24,7 @@ from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.aggregates.values.commit import CommitRequest
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.health import HealthResult
-from engine.aggregates.values.ids import ContainerID, Digest, ExecID, ImageID
+from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.manifest import ImageConfig
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.reference import Reference
@@ -53,10 +53,6 @@ S = TypeVar("S")
 class ExecPreparation(Protocol):
     """Prepares an exec before it is started (engine/reactors/containers/exec.py)."""
 
-    def prefork_exec(self, container_id: ContainerID, exec_id: ExecID) -> None:
-        """Called when an exec is created to which its client will attach."""
-        ...
-
     def prepared(self, state: ExecState) -> AbstractAsyncContextManager[None]:
         """Wraps the start of an attached exec. state: the exec after the start was requested."""
         ...
@@ -64,9 +60,6 @@ class ExecPreparation(Protocol):
 
 class NoPreparation:
     """Prepares nothing."""
-
-    def prefork_exec(self, container_id: ContainerID, exec_id: ExecID) -> None:
-        pass
 
     def prepared(self, state: ExecState) -> AbstractAsyncContextManager[None]:
         return nullcontext()

@@ -11,7 +11,7 @@ from tests.support.engine import Engine, running_engine
 
 
 @pytest.fixture(scope="module")
-def module_engine() -> Iterator[Engine]:
+def module_engine(way: str) -> Iterator[Engine]:
     """Override this in a module that needs other flags."""
     with running_engine() as engine:
         yield engine

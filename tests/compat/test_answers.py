@@ -194,8 +194,9 @@ def test_who_waits_for_a_removal_finds_the_volumes_gone(engine: Engine) -> None:
     never(engine, 0, wrong)
 
 
+@pytest.mark.parametrize("clients", [0, 3], ids=["idle", "busy"])
 @pytest.mark.parametrize("path", ["/images/{}/get", "/containers/{}/export", "/containers/{}/archive?path=/"])
-def test_an_archive_is_whole_though_its_object_is_removed_meanwhile(engine: Engine, path: str) -> None:
+def test_an_archive_is_whole_though_its_object_is_removed_meanwhile(engine: Engine, path: str, clients: int) -> None:
     """Clients treat a response without its last chunk as interrupted."""
 
     def wrong() -> object:
@@ -211,12 +212,12 @@ def test_an_archive_is_whole_though_its_object_is_removed_meanwhile(engine: Engi
         names = tarfile.open(fileobj=io.BytesIO(archive)).getnames()
         return removed[0] not in (200, 204) and removed or len(names) < 3 and names
 
-    never(engine, 0, wrong)
+    never(engine, clients, wrong)
 
 
 def test_who_stayed_attached_over_a_restart_of_the_engine_finds_the_exit(engine: Engine) -> None:
     """Then only the copier has the client: neither the old engine nor the new one holds its connection."""
-    names = [f"staying-{number}" for number in range(TRIES)]
+    names = [f"staying-{number}" for number in range(8)]
     script = "while test ! -e /tmp/go; do sleep 0.01; done; exit 3"
     with contextlib.ExitStack() as stack:
         clients = []
@@ -226,7 +227,7 @@ def test_who_stayed_attached_over_a_restart_of_the_engine_finds_the_exit(engine:
             engine.request("POST", f"/containers/{name}/start")
         engine.restart()
         for name, client in zip(names, clients, strict=True):
-            engine.cli("exec", name, "touch", "/tmp/go")
+            engine.cli("exec", name, "touch", "/tmp/go", check=False)  # the container may end before the exec
             client.read_all()
             state = engine.json(f"/containers/{name}/json")["State"]
             assert (state["Status"], state["ExitCode"]) == ("exited", 3), name

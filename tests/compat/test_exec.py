@@ -12,7 +12,7 @@ import pytest
 from tests.support.engine import Engine
 from tests.support.hijacked import hijacked
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ whatever its privileges."""
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import time
 from collections.abc import Iterator
@@ -17,7 +16,7 @@ from tests.support.engine import Engine, running_engine
 from tests.support.processes import everybody
 from tests.support.registry import tool
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
 TIMES = int(os.environ.get("ISHMAEL_WATCHED", "40"))
 """The number of processes that enter while one watches; `make hunt` uses thousands."""
@@ -35,7 +34,7 @@ def watched(engine: Engine, *words: str, searched: str = "") -> Iterator[tuple[s
     mark.touch()
     lines: list[str] = []
     mounts = (*HOST_PROGRAMS, "-v", f"{script}:/watcher.py:ro")
-    command = ("/usr/bin/python3", "/watcher.py", str(mark), "3000", searched[::-1])
+    command = ("/usr/bin/python3", "/watcher.py", str(mark), "7200", searched[::-1])
     container = engine.out("run", "-d", *words, *mounts, "busybox", *command)
     try:
         engine.wait_for(lambda: "watching" in engine.out("logs", container))
@@ -45,6 +44,15 @@ def watched(engine: Engine, *words: str, searched: str = "") -> Iterator[tuple[s
         lines += engine.out("logs", container).splitlines()
     finally:
         engine.cli("rm", "-f", container)
+
+
+def visit_as_neighbour(engine: Engine, container: str) -> None:
+    """Start a container that shares the pids of another, and an exec in it."""
+    host = {"PidMode": f"container:{container}", "NetworkMode": "none"}
+    neighbour = engine.post("/containers/create", {"Image": "busybox", "Cmd": ["sleep", "999"], "HostConfig": host})
+    engine.post(f"/containers/{neighbour['Id']}/start")
+    engine.post(f"/exec/{engine.create_exec(neighbour['Id'], 'true')}/start", {"Detach": True})
+    assert engine.request("DELETE", f"/containers/{neighbour['Id']}?force=1")[0] == 204
 
 
 @pytest.mark.parametrize("words", WATCHERS.values(), ids=WATCHERS)
@@ -61,37 +69,33 @@ def test_an_exec_shows_nothing_of_the_host(engine: Engine, words: tuple[str, ...
 def test_a_start_in_shared_pids_shows_nothing_of_the_host(engine: Engine, words: tuple[str, ...]) -> None:
     """An exec in the other container does not reveal anything either."""
     with watched(engine, *words) as (container, lines):
-        body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "HostConfig": {"PidMode": f"container:{container}"}}
         for _ in range(TIMES // 4):
-            status, answer = engine.request("POST", "/containers/create", body)
-            assert status == 201, answer
-            neighbour = json.loads(answer)["Id"]
-            assert engine.request("POST", f"/containers/{neighbour}/start")[0] == 204
-            exec_ = engine.create_exec(neighbour, "true")
-            assert engine.request("POST", f"/exec/{exec_}/start", {"Detach": True})[0] == 200
-            assert engine.request("DELETE", f"/containers/{neighbour}?force=1")[0] == 204
+            visit_as_neighbour(engine, container)
     assert [line for line in lines if line.startswith("found")] == []
     assert int(lines[-1].removeprefix("looked at ")) > 0
 
 
 @pytest.mark.parametrize("runtime", ["native", "runc"])
-def test_nothing_that_enters_shows_anything_of_the_host(runtime: str) -> None:
+def test_nothing_that_enters_shows_anything_of_the_host(runtime: str, way: str) -> None:
     """All kinds of execs, health probes, copies and containers with shared pids, alternately. With runc the process
     belongs to runc: it joins its cgroup shortly after its start, and has the path of the state folder in its
     environment."""
-    times = TIMES if runtime == "native" else TIMES // 4
-    probe = ("--health-cmd", "true", "--health-interval", "100ms")
+    if (runtime, way) == ("runc", "list"):
+        pytest.skip("runc has its own way")
+    times = TIMES if runtime == "native" else max(TIMES // 10, 10)
+    probe = ("--health-cmd", "echo >> /probes", "--health-interval", "10ms")
     with running_engine("--add-runtime", f"other={tool('runc')}") as engine:
         chosen = () if runtime == "native" else ("--runtime", "other")
         with watched(engine, "--cap-add", "SYS_PTRACE", *probe, *chosen) as (container, lines):
             for number in range(times):
                 exec_ = engine.create_exec(container, "true", AttachStdout=number % 3 == 0, Tty=number % 5 == 0)
                 assert engine.request("POST", f"/exec/{exec_}/start", {"Detach": number % 3 != 0})[0] == 200
-                if number % 10 == 0:
+                if number % 5 == 0:
                     assert engine.request("GET", f"/containers/{container}/archive?path=/etc")[0] == 200
                     assert engine.request("GET", f"/containers/{container}/top")[0] == 200
-                if number % 20 == 0 and runtime == "native":
-                    engine.cli("run", "--rm", "--pid", f"container:{container}", "busybox", "true")
+                    visit_as_neighbour(engine, container)
+            probes = engine.out("exec", container, "wc", "-l", "/probes").split()[0]
+        print(f"{times} execs, {probes} probes, {times // 5} starts, {times // 5} copies; the watcher {lines[-1]}")
         found = [line for line in lines if line.startswith("found")]
         own = ("found cgroup", "found environ") if runtime == "runc" else ()
         assert [line for line in found if not line.startswith(own)] == []

@@ -14,7 +14,7 @@ import pytest
 from engine.drivers.linux import apparmor
 from tests.support.engine import Engine, running_engine
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 FORBIDS_MKDIR = {
     "defaultAction": "SCMP_ACT_ALLOW",
     "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 95}],

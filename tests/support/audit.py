@@ -36,6 +36,7 @@ from replay.reader import LogReader
 from replay.world import World, world_at
 from tests.support.engine import Engine
 from tests.support.processes import content, everybody
+from tests.support.ways import runner_of
 
 POOL_MAX = 6
 """The number of prepared network namespaces of an engine (four), and of those being created."""
@@ -146,7 +147,7 @@ def _processes(engine: Engine, world: World) -> Iterator[str]:
         if not state.starting and state.pid not in here.get(container_id, ()):
             yield f"container {state.name} runs as {state.pid} by the log: its cgroup has {here.get(container_id)}"
     firsts = {state.pid for state in alive.values()}
-    supervisors = set(engine.supervisors())
+    supervisors = {*engine.supervisors(), runner_of(engine)}
     for pid in supervisors:
         for child in _children(pid):
             if child not in firsts | execs | supervisors and child not in set().union(*here.values(), ()):

@@ -54,10 +54,15 @@ def findings(process: str, mark: str) -> Iterator[str]:
     for name in ("cmdline", "environ", "maps"):
         if os.path.dirname(mark) in read(f"{process}/{name}"):
             yield f"{name}: paths of the host"
-    if "python" in read(f"{process}/maps"):
-        for link in links(f"{process}/fd"):
-            if not link.startswith(OWN_FILES):
-                yield f"fd: {link}"
+    if is_on_its_way(process):
+        foreign = [link for link in links(f"{process}/fd") if not link.startswith(OWN_FILES)]
+        if is_on_its_way(process):
+            yield from (f"fd: {link}" for link in foreign)
+
+
+def is_on_its_way(process: str) -> bool:
+    """Whether a process has not executed its program yet."""
+    return read(f"{process}/comm") == "runner\n" or "python" in read(f"{process}/maps")
 
 
 def has_in_memory(pid: int, word: bytes) -> bool:

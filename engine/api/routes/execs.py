@@ -139,8 +139,6 @@ async def create_exec(context: ApiContext, name: str, body: ExecBody, request: E
         secret=await context.vault.seal(f"container:{state.container_id}", secret),
         entrypoint=body.cmd[0],
     )
-    if command.spec.has_output:
-        context.execs_ahead.prefork_exec(state.container_id, exec_id)
     await context.application.execute(running, command, cause=cause_of(request))
     return exec_id
 

@@ -139,14 +139,10 @@ class Runtime(Protocol):
         """Start an additional process in a running container and return its pid. Errors as `start`."""
         ...
 
-    def prefork_exec(self, container_id: str, exec_id: str) -> None:
+    def prepare_exec(self, launch: ExecLaunch) -> None:
         """Prepare for an exec that a client will probably start and attach to soon. The driver may do work ahead that
         runs no program of the user and changes nothing. Never fails; undone if the exec is not started within a
-        second."""
-        ...
-
-    def prepare_exec(self, launch: ExecLaunch) -> None:
-        """Like `prefork_exec`, when the arguments of `execute` are known. The actual call may differ, or never come."""
+        second, or with other arguments."""
         ...
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:

@@ -107,10 +107,6 @@ class ExecReactor:
         elif state.status is ExecStatus.CREATED and state.spec.has_output:
             works.begin(("expect", state.exec_id), partial(self._expect, state.attached()))
 
-    def prefork_exec(self, container_id: ContainerID, exec_id: ExecID) -> None:
-        """An exec was created to which its client will attach."""
-        self._runtime.prefork_exec(container_id, exec_id)
-
     @asynccontextmanager
     async def prepared(self, state: ExecState) -> AsyncIterator[None]:
         """Prepare the exec, whose start with an attachment follows inside the block, with this state."""

@@ -18,13 +18,13 @@ from engine.drivers.ports.runtime import ExecLaunch, Launch
 from engine.errors import PortError
 from tests.support.containers import RuntimeFixture
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 PRIVATE = HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=64 << 20)
 
 
 @contextlib.asynccontextmanager
 async def attached(port: RuntimeFixture, command: ExecLaunch) -> AsyncIterator[socket.socket]:
-    """Attach a client to an exec that does not exist yet."""
+    """Prepare an exec, and attach a client to it."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.settimeout(10)
@@ -43,6 +43,7 @@ async def attached(port: RuntimeFixture, command: ExecLaunch) -> AsyncIterator[s
                 )
             )
             await registered.wait()
+            port.runtime.prepare_exec(command)
             yield ours
             nursery.cancel_scope.cancel()
 
@@ -108,7 +109,7 @@ async def test_an_exec_that_is_created_is_approached(port: RuntimeFixture) -> No
     """The child exists before a client attaches, and is then used for it."""
     launch, first, namespace = await inhabited(port)
     command = port.exec_of(launch, "sh", "-c", "echo here; exec sleep 50")
-    port.runtime.prefork_exec(command.container_id, command.exec_id)
+    port.runtime.prepare_exec(command)
     await until(lambda: near(namespace))
     waiting = near(namespace)
     async with attached(port, command) as client:
@@ -120,8 +121,8 @@ async def test_an_exec_that_is_created_is_approached(port: RuntimeFixture) -> No
 
 async def test_those_that_nobody_asks_for_are_few_and_go(port: RuntimeFixture) -> None:
     launch, first, namespace = await inhabited(port)
-    for number in range(3 * ROOM):
-        port.runtime.prefork_exec(launch.container_id, f"{number:064x}")
+    for _ in range(3 * ROOM):
+        port.runtime.prepare_exec(port.exec_of(launch, "true"))
     await until(lambda: len(near(namespace)) == ROOM)
     await until(lambda: not near(namespace))
 
@@ -206,15 +207,6 @@ async def test_told_of_what_cannot_be(port: RuntimeFixture) -> None:
         with pytest.raises(PortError) as failed:
             await port.runtime.execute(command)
         assert failed.value.exit_code == 127
-        await until(lambda: not near(namespace))
-
-
-async def test_told_and_then_forgotten(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
-    command = port.exec_of(launch, "true")
-    async with attached(port, command):
-        await until(lambda: near(namespace))
-        port.runtime.prepare_exec(command)
         await until(lambda: not near(namespace))
 
 

@@ -16,7 +16,7 @@ from engine.drivers.ports.runtime import Launch
 from engine.oci import spec as oci
 from tests.support.containers import RuntimeFixture, logged
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 PRIVATE = HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=64 << 20)
 
 

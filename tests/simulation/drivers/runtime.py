@@ -139,9 +139,6 @@ class SimulatedRuntime:
 
         return await self._ask("execute", begin)
 
-    def prefork_exec(self, container_id: str, exec_id: str) -> None:
-        """Preparations have no visible effect."""
-
     def prepare_exec(self, launch: ExecLaunch) -> None:
         """Preparations have no visible effect."""
 

@@ -134,16 +134,11 @@ class Connection:
 
     async def _start(self) -> None:
         """Start a supervisor. Returns when it listens. The interpreter loads few modules (-S -E -I), because a small
-        process forks fast.
-
-        The interpreter is executed through a read-only mount of its file. A container can obtain the /proc/<pid>/exe of
-        the supervisor's children (if it is told to run /proc/self/exe), but cannot write to it (CVE-2019-5736).
-        """
+        process forks fast."""
         script = str(package_data.files("engine.drivers.linux.runtime") / "supervisor" / "__main__.py")
         command = [sys.executable, "-S", "-E", "-I", script, self._exec_root, self._data_root]
-        interpreter = kernel.open_tree(os.fsencode(sys.executable), recursive=False)
+        interpreter = kernel.open_read_only(os.fsencode(sys.executable))
         try:
-            kernel.set_mount_attributes(interpreter, b"", kernel.MOUNT_ATTR_RDONLY, recursive=False)
             done = await trio.run_process(
                 command,
                 executable=f"/proc/self/fd/{interpreter}",

@@ -263,9 +263,6 @@ class LinuxRuntime:
             self._running[key] = pid
         return pid
 
-    def prefork_exec(self, container_id: str, exec_id: str) -> None:
-        self._connection.notify("approach", container_id=container_id, exec_id=exec_id)
-
     def prepare_exec(self, launch: ExecLaunch) -> None:
         self._connection.notify("expect", plan=plan.exec_plan(launch))
 

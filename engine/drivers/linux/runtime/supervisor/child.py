@@ -1,7 +1,8 @@
 """The steps of a child process from the clone to exec, in the order that the kernel requires.
 
 Covers a container's first process, additional processes (execs), and the builder of a remapped container's file tree.
-Forking and reaping are done elsewhere (launch.py, process_table.py).
+Forking and reaping are done elsewhere (launch.py, process_table.py). steps.py has the same steps as a list for the
+runner; a change here needs the same change there.
 
 The child reports on a packet socket that closes at exec: the master of a terminal, or a failed step. The end of the
 socket after the report `ready` means that the program runs. Children never return: they exec or `_exit`.
@@ -26,7 +27,6 @@ import resource
 import select
 import signal
 import socket
-import struct
 import sys
 
 from . import kernel as k
@@ -39,10 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, NoReturn
 
-    from .plans import ContainerPlan, EntryPlan, ExecPlan, GroupPlan, ProcessPlan, UserNamespace
-
-EXEC_NAMESPACES = k.CLONE_NEWNS | k.CLONE_NEWIPC | k.CLONE_NEWUTS | k.CLONE_NEWNET | k.CLONE_NEWCGROUP | k.CLONE_NEWPID
-"""Joining a pid namespace affects only children of the process."""
+    from .plans import ContainerPlan, ExecPlan, GroupPlan, ProcessPlan, UserNamespace
 
 
 class Stdio:
@@ -140,7 +137,7 @@ def _settle(plan: ContainerPlan, netns_fd: int, joins: list[tuple[int, int]], se
 
 def _restrict(plan: ContainerPlan) -> None:
     if plan["readonly"]:
-        k.set_mount_attributes(-100, b"/", k.MOUNT_ATTR_RDONLY, recursive=False)
+        k.set_mount_attributes(k.AT_FDCWD, b"/", k.MOUNT_ATTR_RDONLY, recursive=False)
     rootfs.make_readonly(plan["readonly_paths"])
     rootfs.mask(plan["masked_paths"])
 
@@ -251,35 +248,18 @@ def _die_with_supervisor(settings: Settings) -> None:
 
 
 def further(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: socket.socket) -> None:
-    """request: the plan, and a pidfd of the container's first process."""
-    plan, target = request
+    """request: the plan, a pidfd of the container's first process, and whether the child waits (prefork.py)."""
+    plan, target, waits = request
     _enter(plan, target, settings)
     slave = _terminal(plan, report, console=False)
-    _run(plan["process"], stdio, slave, settings, report, inside=False)
+    _run(plan["process"], stdio, slave, settings, report, inside=False, waits=waits)
 
 
-def waiting(request: tuple[Any, ...], _: Stdio, settings: Settings, report: socket.socket) -> None:
-    """Like `further`, for a child that is forked before its command is known. The command comes over the socket on
-    which it reports, followed by a message to run it."""
-    entry, target = request
-    _enter(entry, target, settings)
-    plan, fds = _hear(report)
-    slave = _terminal(plan, report, console=False)
-    _run(plan["process"], Stdio(*fds), slave, settings, report, lambda: _hear(report), inside=False)
-
-
-STEPS = {"container": container, "further": further, "waiting": waiting}
+STEPS = {"container": container, "further": further}
 """By the names that are sent to a child with its own memory (fresh.py)."""
 
 
-def _hear(report: socket.socket) -> tuple[Any, list[int]]:
-    message = wire.receive(report)
-    if message is None:
-        os._exit(0)
-    return message
-
-
-def _enter(plan: EntryPlan | ExecPlan, target: int, settings: Settings) -> None:
+def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
     """Enter the container for an additional process. Only its children are created in the pid namespace; they inherit
     the cgroup, the OOM score, the keyring and the AppArmor profile for the next exec."""
     _die_with_supervisor(settings)
@@ -289,7 +269,7 @@ def _enter(plan: EntryPlan | ExecPlan, target: int, settings: Settings) -> None:
     if plan["oom_score_adj"] is not None:
         _write("/proc/self/oom_score_adj", str(plan["oom_score_adj"]).encode())
     remapped = plan["user_namespace"] is not None
-    k.setns(target, EXEC_NAMESPACES | (k.CLONE_NEWUSER if remapped else 0))
+    k.setns(target, k.EXEC_NAMESPACES | (k.CLONE_NEWUSER if remapped else 0))
     if remapped:
         _become_root(settings)
     k.join_session_keyring(plan["keyring"])
@@ -349,11 +329,11 @@ def _run(
     slave: int,
     settings: Settings,
     report: socket.socket,
-    until_wanted: Callable[[], object] | None = None,
     *,
     inside: bool,
+    waits: bool = False,
 ) -> None:
-    """Execute the program. until_wanted: returns when the program should run; until then, nothing touches the
+    """Execute the program. waits: for the supervisor's order to run it; until then, nothing touches the
     container's files. inside: whether this process is in its pid namespace. Otherwise it forks one that is, after
     everything that needs privileges of the host."""
     for number, soft, hard in settings.limits:
@@ -361,17 +341,14 @@ def _run(
     p.set_limits(process, forks=not inside)
     if slave >= 0:
         stdio = Stdio(slave, slave, slave)
-    environment = {}
-    for item in process["env"]:
-        name, _, value = item.partition("=")
-        environment[name] = value
+    environment = p.environment_of(process)
     place((stdio.stdin, stdio.stdout, stdio.stderr))
     k.close_all_but({0, 1, 2, report.fileno()})
     p.bound(process)
     if not inside:
         p.filter_early(process)
-    if until_wanted is not None:
-        until_wanted()
+    if waits and not os.read(report.fileno(), 1):
+        os._exit(0)
     entered = p.change_directory(process, as_user=False)
     p.become(process)
     if not entered:
@@ -424,8 +401,5 @@ def _write(path: str, data: bytes, *, magic: int = 0) -> None:
 
 
 def _raise_loopback() -> None:
-    siocgifflags, siocsifflags, iff_up = 0x8913, 0x8914, 1
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        request = struct.pack("16sh14x", b"lo", 0)
-        flags = struct.unpack("16sh14x", fcntl.ioctl(sock, siocgifflags, request))[1]
-        fcntl.ioctl(sock, siocsifflags, struct.pack("16sh14x", b"lo", flags | iff_up))
+        fcntl.ioctl(sock, p.SIOCSIFFLAGS, p.LOOPBACK_UP)

@@ -8,7 +8,6 @@ import struct
 
 from . import kernel as k
 
-_BPF = {"x86_64": 321, "aarch64": 280}[os.uname().machine]
 _PROG_LOAD, _PROG_ATTACH = 5, 8
 _TYPE_CGROUP_DEVICE, _ATTACH_CGROUP_DEVICE = 15, 6
 _ALLOW_MULTI = 2
@@ -29,11 +28,11 @@ def attach(cgroup: str, program: bytes) -> None:
         0,
         0,
     )
-    program_fd = k.bpf(_BPF, _PROG_LOAD, load)
+    program_fd = k.bpf(_PROG_LOAD, load)
     try:
         cgroup_fd = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            k.bpf(_BPF, _PROG_ATTACH, struct.pack("IIII", cgroup_fd, program_fd, _ATTACH_CGROUP_DEVICE, _ALLOW_MULTI))
+            k.bpf(_PROG_ATTACH, struct.pack("IIII", cgroup_fd, program_fd, _ATTACH_CGROUP_DEVICE, _ALLOW_MULTI))
         finally:
             os.close(cgroup_fd)
     finally:

@@ -20,6 +20,8 @@ MNT_DETACH = 2
 
 CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS, CLONE_NEWIPC = 0x20000, 0x02000000, 0x04000000, 0x08000000
 CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
+EXEC_NAMESPACES = CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWNET | CLONE_NEWCGROUP | CLONE_NEWPID
+"""Joining a pid namespace affects only children of the process."""
 CLONE_INTO_CGROUP = 0x200000000
 SIGCHLD = 17
 
@@ -29,6 +31,7 @@ RESOLVE_IN_ROOT = 0x10
 RESOLVE_NO_MAGICLINKS = 0x02
 RESOLVE_NO_SYMLINKS = 0x04
 RESOLVE_NO_XDEV = 0x01
+AT_FDCWD, AT_SYMLINK_NOFOLLOW = -100, 0x100
 AT_EMPTY_PATH = 0x1000
 AT_RECURSIVE = 0x8000
 OPEN_TREE_CLONE = 1
@@ -48,19 +51,30 @@ IN_MODIFY = 2
 
 PROC_MAGIC, DEVPTS_MAGIC = 0x9FA0, 0x1CD1
 """Types of file systems, as returned by statfs(2)."""
-_KEYCTL_JOIN_SESSION_KEYRING, _KEYCTL_SETPERM = 1, 5
-_KEYRING_PERMISSIONS = 0x3F1B0000
+KEYCTL_JOIN_SESSION_KEYRING, KEYCTL_SETPERM = 1, 5
+KEYRING_PERMISSIONS = 0x3F1B0000
 """The kernel's default permissions of a session keyring, and search by its owner, so that an exec can find it. As in
 runc."""
 
-# Newer system calls have the same number on all architectures; these six do not.
-_PIVOT_ROOT, _CAPGET, _CAPSET, _SECCOMP, _KEYCTL, _CLONE = {
-    "x86_64": (155, 125, 126, 317, 250, 56), "aarch64": (41, 90, 91, 277, 219, 220),
-}[os.uname().machine]  # fmt: skip
-_OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT = 428, 429, 430, 431, 432
-_PIDFD_OPEN, _CLONE3, _CLOSE_RANGE, _OPENAT2, _MOUNT_SETATTR = 434, 435, 436, 437, 442
+MACHINES = ("x86_64", "aarch64")
+NUMBERS_BY_MACHINE = {
+    "bpf": (321, 280),
+    "capget": (125, 90), "capset": (126, 91), "chdir": (80, 49), "clone": (56, 220), "clone3": (435, 435),
+    "close": (3, 57), "close_range": (436, 436), "dup3": (292, 24), "execve": (59, 221), "exit_group": (231, 94),
+    "faccessat": (269, 48), "fchdir": (81, 50), "fchownat": (260, 54), "fsconfig": (431, 431), "fsmount": (432, 432),
+    "fsopen": (430, 430), "fstatfs": (138, 44), "getcwd": (79, 17), "ioctl": (16, 29), "keyctl": (250, 219),
+    "mkdirat": (258, 34), "mknodat": (259, 33), "mount": (165, 40), "mount_setattr": (442, 442),
+    "move_mount": (429, 429), "open_tree": (428, 428), "openat": (257, 56), "openat2": (437, 437),
+    "pidfd_open": (434, 434), "pivot_root": (155, 41), "ppoll": (271, 73), "prctl": (157, 167), "prlimit64": (302, 261),
+    "read": (0, 63), "seccomp": (317, 277), "sendmsg": (46, 211), "setgroups": (116, 159), "sethostname": (170, 161),
+    "setns": (308, 268), "setresgid": (119, 149), "setresuid": (117, 147), "setsid": (112, 157), "socket": (41, 198),
+    "statx": (332, 291), "symlinkat": (266, 36), "umask": (95, 166), "umount2": (166, 39), "unlinkat": (263, 35),
+    "unshare": (272, 97), "write": (1, 64),
+}  # fmt: skip
+NUMBERS = {name: both[MACHINES.index(os.uname().machine)] for name, both in NUMBERS_BY_MACHINE.items()}
+"""The numbers of system calls on this machine."""
 
-_CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
+CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
 """_LINUX_CAPABILITY_VERSION_3, and the calling thread."""
 
 _libc = ctypes.PyDLL(None, use_errno=True)
@@ -76,10 +90,10 @@ def _checked(result: int) -> int:
     return result
 
 
-def _call(number: int, *arguments: int | bytes | None) -> int:
+def _call(name: str, *arguments: int | bytes | None) -> int:
     # ctypes passes an int as a C int, which would cut addresses and 64-bit flags.
     converted = [ctypes.c_long(a) if isinstance(a, int) else a for a in arguments]
-    return _checked(_libc.syscall(ctypes.c_long(number), *converted))
+    return _checked(_libc.syscall(ctypes.c_long(NUMBERS[name]), *converted))
 
 
 def mount(source: bytes | None, target: bytes, fstype: bytes | None, flags: int, data: bytes | None = None) -> None:
@@ -103,11 +117,11 @@ def prctl(option: int, a: int = 0, b: int = 0, c: int = 0, d: int = 0) -> int:
 
 
 def pivot_root(new_root: bytes, put_old: bytes) -> None:
-    _call(_PIVOT_ROOT, new_root, put_old)
+    _call("pivot_root", new_root, put_old)
 
 
 def pidfd_open(pid: int) -> int:
-    return _call(_PIDFD_OPEN, pid, 0)
+    return _call("pidfd_open", pid, 0)
 
 
 def clone3(flags: int, cgroup_fd: int = -1) -> int:
@@ -118,13 +132,13 @@ def clone3(flags: int, cgroup_fd: int = -1) -> int:
         flags |= CLONE_INTO_CGROUP
     exit_signal = 0 if flags & CLONE_PARENT else SIGCHLD
     arguments = struct.pack("11Q", flags, 0, 0, 0, exit_signal, 0, 0, 0, 0, 0, max(cgroup_fd, 0))
-    return _call(_CLONE3, arguments, len(arguments))
+    return _call("clone3", arguments, len(arguments))
 
 
 def clone(flags: int) -> int:
     """Like `clone3`, with the older system call, whose arguments seccomp profiles can check, so that they may allow
     it."""
-    return _call(_CLONE, flags if flags & CLONE_PARENT else flags | SIGCHLD, 0, 0, 0, 0)
+    return _call("clone", flags if flags & CLONE_PARENT else flags | SIGCHLD, 0, 0, 0, 0)
 
 
 def inotify() -> int:
@@ -145,21 +159,21 @@ def close_all_but(kept: set[int]) -> None:
     first = 0
     for fd in sorted(kept):
         if fd > first:
-            _call(_CLOSE_RANGE, first, fd - 1, 0)
+            _call("close_range", first, fd - 1, 0)
         first = fd + 1
-    _call(_CLOSE_RANGE, first, 0xFFFFFFFF, 0)
+    _call("close_range", first, 0xFFFFFFFF, 0)
 
 
 def open_in_root(root_fd: int, path: bytes, flags: int, *, resolve: int = 0) -> int:
     """Open `path` as if `root_fd` were the root directory: neither `..` nor a symbolic link leaves it."""
     how = struct.pack("3Q", flags | os.O_CLOEXEC, 0, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS | resolve)
-    return _call(_OPENAT2, root_fd, path, how, len(how))
+    return _call("openat2", root_fd, path, how, len(how))
 
 
 def open_beneath(base_fd: int, path: bytes) -> int:
     """Return an O_PATH descriptor of `path` below `base_fd`. A path that leaves it is refused with EXDEV."""
     how = struct.pack("3Q", os.O_PATH | os.O_CLOEXEC, 0, RESOLVE_BENEATH | RESOLVE_NO_MAGICLINKS)
-    return _call(_OPENAT2, base_fd, path, how, len(how))
+    return _call("openat2", base_fd, path, how, len(how))
 
 
 def filesystem_type(fd: int) -> int:
@@ -173,8 +187,8 @@ def join_session_keyring(name: bytes) -> None:
     """Replace the session keyring, which was inherited, by one with this name, which is created if it is missing. Does
     nothing if the kernel has no keyrings."""
     try:
-        keyring = _call(_KEYCTL, _KEYCTL_JOIN_SESSION_KEYRING, name)
-        _call(_KEYCTL, _KEYCTL_SETPERM, keyring, _KEYRING_PERMISSIONS)
+        keyring = _call("keyctl", KEYCTL_JOIN_SESSION_KEYRING, name)
+        _call("keyctl", KEYCTL_SETPERM, keyring, KEYRING_PERMISSIONS)
     except OSError as error:
         if error.errno != errno.ENOSYS:
             raise
@@ -183,14 +197,14 @@ def join_session_keyring(name: bytes) -> None:
 def set_mount_attributes(fd: int, path: bytes, attributes: int, *, recursive: bool) -> None:
     attribute = struct.pack("4Q", attributes, 0, 0, 0)
     flags = (AT_RECURSIVE if recursive else 0) | (0 if path else AT_EMPTY_PATH)
-    _call(_MOUNT_SETATTR, fd, path, flags, attribute, len(attribute))
+    _call("mount_setattr", fd, path, flags, attribute, len(attribute))
 
 
 def shift_owners(tree_fd: int, user_namespace: int, *, recursive: bool) -> None:
     """Show the files of a detached mount with the owners to which the namespace maps them."""
     attribute = struct.pack("4Q", MOUNT_ATTR_IDMAP, 0, 0, user_namespace)
     flags = AT_EMPTY_PATH | (AT_RECURSIVE if recursive else 0)
-    _call(_MOUNT_SETATTR, tree_fd, b"", flags, attribute, len(attribute))
+    _call("mount_setattr", tree_fd, b"", flags, attribute, len(attribute))
 
 
 def owner_of(namespace: int) -> int:
@@ -208,42 +222,59 @@ def act_as(uid: int, gid: int) -> None:
 def raise_capabilities() -> None:
     """Restore the effective capabilities after a change of user, as far as they are permitted."""
     sets = ctypes.create_string_buffer(24)
-    _call(_CAPGET, _CAPABILITY_HEADER, ctypes.addressof(sets))
+    _call("capget", CAPABILITY_HEADER, ctypes.addressof(sets))
     _, low, _, _, high, _ = struct.unpack("6I", sets.raw)
     permitted = low | high << 32
     capset(permitted, permitted, 0)
 
 
-def open_tree(path: bytes, *, recursive: bool, dir_fd: int = -100) -> int:
+def open_tree(path: bytes, *, recursive: bool, dir_fd: int = AT_FDCWD) -> int:
     """Return a detached copy of the mount at `path`, or of `dir_fd` itself if the path is empty."""
     flags = OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | (AT_RECURSIVE if recursive else 0) | (0 if path else AT_EMPTY_PATH)
-    return _call(_OPEN_TREE, dir_fd, path, flags)
+    return _call("open_tree", dir_fd, path, flags)
+
+
+def open_read_only(program: bytes) -> int:
+    """Return a descriptor of a program on a read-only mount of its own. A container can obtain the /proc/<pid>/exe of a
+    process that was executed through it, but cannot write to it (CVE-2019-5736)."""
+    tree = open_tree(program, recursive=False)
+    try:
+        set_mount_attributes(tree, b"", MOUNT_ATTR_RDONLY, recursive=False)
+    except OSError:
+        os.close(tree)
+        raise
+    return tree
 
 
 def move_mount(tree_fd: int, target_fd: int) -> None:
-    _call(_MOVE_MOUNT, tree_fd, b"", target_fd, b"", MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH)
+    _call("move_mount", tree_fd, b"", target_fd, b"", MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH)
 
 
 def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]]) -> int:
     """Return a detached mount of a new file system. The options are set one by one, so their total size is not limited
     to a page."""
-    context = _call(_FSOPEN, fstype, 1)
+    context = _call("fsopen", fstype, 1)
     try:
         for key, value in options:
             if value:
-                _call(_FSCONFIG, context, 1, key, value, 0)
+                _call("fsconfig", context, 1, key, value, 0)
             else:
-                _call(_FSCONFIG, context, 0, key, None, 0)
-        _call(_FSCONFIG, context, 6, None, None, 0)
-        return _call(_FSMOUNT, context, 1, 0)
+                _call("fsconfig", context, 0, key, None, 0)
+        _call("fsconfig", context, 6, None, None, 0)
+        return _call("fsmount", context, 1, 0)
     finally:
         os.close(context)
 
 
 def capset(effective: int, permitted: int, inheritable: int) -> None:
+    _call("capset", CAPABILITY_HEADER, capability_sets(effective, permitted, inheritable))
+
+
+def capability_sets(effective: int, permitted: int, inheritable: int) -> bytes:
+    """Return the second argument of capset(2)."""
     low, high = 0xFFFFFFFF, 32
     sets = (effective, permitted, inheritable)
-    _call(_CAPSET, _CAPABILITY_HEADER, struct.pack("6I", *(s & low for s in sets), *(s >> high for s in sets)))
+    return struct.pack("6I", *(s & low for s in sets), *(s >> high for s in sets))
 
 
 class _SockFprog(ctypes.Structure):
@@ -253,7 +284,7 @@ class _SockFprog(ctypes.Structure):
 def load_seccomp(program: bytes, flags: int) -> None:
     buffer = ctypes.create_string_buffer(program, len(program))
     fprog = _SockFprog(len(program) // 8, ctypes.addressof(buffer))
-    _call(_SECCOMP, SECCOMP_SET_MODE_FILTER, flags, ctypes.addressof(fprog))
+    _call("seccomp", SECCOMP_SET_MODE_FILTER, flags, ctypes.addressof(fprog))
 
 
 def title_memory() -> tuple[int, int]:
@@ -275,5 +306,5 @@ def keep_memory(size: int) -> None:
     _libc.mallopt(-1, 2 * size)
 
 
-def bpf(number: int, command: int, attributes: bytes) -> int:
-    return _call(number, command, attributes, len(attributes))
+def bpf(command: int, attributes: bytes) -> int:
+    return _call("bpf", command, attributes, len(attributes))

@@ -16,33 +16,24 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from .plans import ContainerPlan, EntryPlan, ExecPlan
+    from .plans import ContainerPlan, ExecPlan
+    from .tracked_process import Forked
 
 PLACEHOLDER_S = 60
 
 
 def fork_container(
-    plan: ContainerPlan, stdio: Stdio, netns_fd: int, settings: Settings
-) -> tuple[int, socket.socket, tuple[int, ...]]:
-    """Fork a container's first process. Returns (pid, the socket for its reports, pids of helpers to be reaped). The
-    pid is 0 if it joins a pid namespace: then a helper forks it, and it reports its pid. Raises OSError if a namespace
-    no longer exists, or if the clone is refused."""
+    plan: ContainerPlan, stdio: Stdio, netns_fd: int, joins: list[tuple[int, int]], settings: Settings
+) -> Forked:
+    """Fork a container's first process. joins: namespaces with their flags. Raises OSError if its user namespace no
+    longer exists, or if the clone is refused."""
     ours, theirs = report.pair()
-    opened: list[int] = []
-
-    def open_namespace(path: str) -> int:
-        opened.append(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-        return opened[-1]
-
+    owner = -1
     try:
-        joins = [(open_namespace(path), flag) for path, flag in plan["joins"]]
-        if plan["pid_namespace"]:  # joining affects only children of the process; see child.py
-            joins.append((open_namespace(plan["pid_namespace"]), k.CLONE_NEWPID))
         kept = {netns_fd, *(fd for fd, _ in joins)}
         if plan["user_namespace"] is not None:
             path = plan["user_namespace"]["path"]
-            owner = open_namespace(path) if path else k.owner_of(netns_fd)
-            opened += [] if path else [owner]
+            owner = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if path else k.owner_of(netns_fd)
             return _fork_remapped(plan, stdio, netns_fd, joins, settings, (ours, theirs), owner)
         pid = _clone(plan["clone_flags"], plan["cgroup"]["into"])
         _go_on(pid, "container", (plan, netns_fd, joins), stdio, settings, kept, (ours, theirs), anew=plan["traced"])
@@ -51,8 +42,8 @@ def fork_container(
         raise
     finally:
         theirs.close()
-        for fd in opened:
-            os.close(fd)
+        if owner >= 0:
+            os.close(owner)
     ours.setblocking(False)
     return (0, ours, (pid,)) if plan["pid_namespace"] else (pid, ours, ())
 
@@ -77,7 +68,7 @@ def _fork_remapped(
     settings: Settings,
     reports: tuple[socket.socket, socket.socket],
     owner: int,
-) -> tuple[int, socket.socket, tuple[int, ...]]:
+) -> Forked:
     """Start a container with a user namespace (`owner`) in two processes. The container's own process may not mount its
     file tree. So a builder, which has the host's user namespace and the container's other namespaces, creates the tree
     and passes it as one detached mount."""
@@ -115,19 +106,21 @@ def _fork_remapped(
     return (0, ours, (pid, builder)) if plan["pid_namespace"] else (pid, ours, (builder,))
 
 
-def fork_exec(
-    plan: ExecPlan, stdio: Stdio, target_pid: int, settings: Settings
-) -> tuple[int, socket.socket, tuple[int, ...]]:
-    """Start an additional process in the namespaces and cgroup of a container, whose first process is `target_pid`.
-    Returns as `fork_container`, but the pid is always 0: a helper forks the process, which then reports its pid."""
-    pid, ours = _fork_further("further", plan, stdio, target_pid, settings)
+def fork_exec(plan: ExecPlan, stdio: Stdio, target: int, settings: Settings, *, waits: bool) -> Forked:
+    """Fork the helper of an additional process, in a container's cgroup and outside its pid namespace. target: a pidfd
+    of the container's first process. waits: see prefork.py."""
+    ours, theirs = report.pair()
+    try:
+        kept = {target, *plan["cgroup"]["join"]}
+        pid = _clone(0, plan["cgroup"]["into"])
+        _go_on(pid, "further", (plan, target, waits), stdio, settings, kept, (ours, theirs), anew=plan["traced"])
+    except BaseException:
+        ours.close()
+        raise
+    finally:
+        theirs.close()
+    ours.setblocking(False)
     return 0, ours, (pid,)
-
-
-def fork_waiting(entry: EntryPlan, target_pid: int, settings: Settings) -> tuple[int, socket.socket]:
-    """Like `fork_exec`, before the command is known. Returns the helper's pid and its socket. entry: the part of a plan
-    that is needed to enter the container. The helper waits for the plan and three descriptors on its socket."""
-    return _fork_further("waiting", entry, Stdio(-1, -1, -1), target_pid, settings)
 
 
 def _go_on(
@@ -150,26 +143,6 @@ def _go_on(
         fresh.become(theirs, kept | {stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor})
     elif not pid:
         child.guard(theirs, stdio, settings, kept, lambda: child.STEPS[steps](request, stdio, settings, theirs))
-
-
-def _fork_further(
-    steps: str, plan: EntryPlan | ExecPlan, stdio: Stdio, target_pid: int, settings: Settings
-) -> tuple[int, socket.socket]:
-    """Fork a child in the cgroup of another process, outside its pid namespace, and let it execute these steps."""
-    ours, theirs = report.pair()
-    target = k.pidfd_open(target_pid)
-    try:
-        kept = {target, *plan["cgroup"]["join"]}
-        pid = _clone(0, plan["cgroup"]["into"])
-        _go_on(pid, steps, (plan, target), stdio, settings, kept, (ours, theirs), anew=plan["traced"])
-    except BaseException:
-        ours.close()
-        raise
-    finally:
-        theirs.close()
-        os.close(target)
-    ours.setblocking(False)
-    return pid, ours
 
 
 def _clone(flags: int, cgroup: str, pid_namespace: int = -1, *, user_namespace: int = -1) -> int:

@@ -180,22 +180,6 @@ class ForeignPlan(TypedDict):
     stdio: StdioPlan
 
 
-class ContainerEntry(TypedDict):
-    """The part of a container's plan that its execs need to enter it."""
-
-    keyring: bytes
-    oom_score_adj: int | None
-    process: Confinement
-
-
-class EntryPlan(ContainerEntry):
-    """For a child that enters a container before its command is known."""
-
-    user_namespace: UserNamespace | None
-    cgroup: OpenGroup
-    traced: bool
-
-
 class ExecPlan(TypedDict):
     """An additional process. The supervisor adds the last three, which are the container's."""
 

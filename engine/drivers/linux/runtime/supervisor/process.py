@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 
 TIOCSPTLCK, TIOCGPTPEER = 0x40045431, 0x5441
 PTMX = os.makedev(5, 2)
+SIOCSIFFLAGS, LOOPBACK_UP = 0x8914, struct.pack("16sh22x", b"lo", 1)
 LAST_CAPABILITY = 40
-_TO_FILTER = 1 << 21 | 1 << 8
+TO_FILTER = 1 << 21 | 1 << 8
 """CAP_SYS_ADMIN and CAP_SETPCAP, which a user other than root needs to load a filter."""
 
 
@@ -107,14 +108,16 @@ def limit_processes(process: ProcessPlan) -> None:
 
 def bound(process: ProcessPlan) -> None:
     """Drop the capabilities that no program may regain."""
-    bounding = process["bounding"]
-    for capability in range(LAST_CAPABILITY + 1):
-        if not bounding >> capability & 1:
-            try:
-                k.prctl(k.PR_CAPBSET_DROP, capability)
-            except OSError as error:
-                if error.errno != errno.EINVAL:  # this kernel does not have the capability yet
-                    raise
+    for capability in capabilities_in(~process["bounding"]):
+        try:
+            k.prctl(k.PR_CAPBSET_DROP, capability)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # this kernel does not have the capability yet
+                raise
+
+
+def capabilities_in(bits: int) -> list[int]:
+    return [capability for capability in range(LAST_CAPABILITY + 1) if bits >> capability & 1]
 
 
 def become(process: ProcessPlan) -> None:
@@ -145,7 +148,7 @@ def leave_rights(process: ProcessPlan) -> None:
     if process["no_new_privileges"]:
         k.prctl(k.PR_SET_NO_NEW_PRIVS, 1)
     if process["seccomp"] and not process["no_new_privileges"]:
-        k.capset(_TO_FILTER | process["effective"], _TO_FILTER | process["permitted"], 0)
+        k.capset(TO_FILTER | process["effective"], TO_FILTER | process["permitted"], 0)
     else:
         _set_capabilities(process)
 
@@ -165,17 +168,14 @@ def seal(process: ProcessPlan) -> None:
 
 def _load_filter(process: ProcessPlan) -> None:
     if process["uid"]:
-        k.capset(_TO_FILTER | process["permitted"], _TO_FILTER | process["permitted"], 0)
+        k.capset(TO_FILTER | process["permitted"], TO_FILTER | process["permitted"], 0)
     k.load_seccomp(process["seccomp"], process["seccomp_flags"])
 
 
 def _set_capabilities(process: ProcessPlan) -> None:
     k.capset(process["effective"], process["permitted"], process["inheritable"])
-    ambient, capability = process["ambient"], 0
-    while ambient >> capability:
-        if ambient >> capability & 1:
-            k.prctl(k.PR_CAP_AMBIENT, k.PR_CAP_AMBIENT_RAISE, capability)
-        capability += 1
+    for capability in capabilities_in(process["ambient"]):
+        k.prctl(k.PR_CAP_AMBIENT, k.PR_CAP_AMBIENT_RAISE, capability)
 
 
 def open_label(process: Confinement) -> int:
@@ -221,13 +221,22 @@ def change_directory(process: ProcessPlan, *, as_user: bool) -> bool:
     return True
 
 
+def environment_of(process: ProcessPlan) -> dict[str, str]:
+    """Return the variables by name. The last value of a name counts."""
+    return {name: value for name, _, value in (item.partition("=") for item in process["env"])}
+
+
+def candidates(name: str, search: str) -> list[str]:
+    """Return the paths at which a program may be, in order. search: the value of PATH."""
+    return [name] if "/" in name else [f"{directory or '.'}/{name}" for directory in search.split(":")]
+
+
 def find_program(name: str, environment: dict[str, str]) -> str:
     """Find a program as Go's exec.LookPath does, with its error messages, which clients match."""
     if "/" in name:
         _check_executable(name, name)
         return name
-    for directory in environment.get("PATH", "").split(":"):
-        candidate = (directory or ".") + "/" + name
+    for candidate in candidates(name, environment.get("PATH", "")):
         try:
             _check_executable(name, candidate)
         except ExecError:

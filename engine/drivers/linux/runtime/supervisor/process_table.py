@@ -1,15 +1,15 @@
 """The table of running processes, from the fork until their exits are forgotten.
 
 Owns: the reports of a child until it executes its program, the handling of its exit or failure, and other children that
-must be reaped (helpers: placeholders, other runtimes, builders, pre-forked children). launch.py forks processes, and
-copier_link.py copies their streams.
+must be reaped (helpers: placeholders, other runtimes, builders, pre-forked children). native_runs.py forks processes,
+and copier_link.py copies their streams.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-import socket
+import sys
 import time
 
 from . import cgroups
@@ -20,7 +20,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .child import Stdio
     from .copier_link import CopierLink
     from .engine_connections import EngineConnections
     from .foreign import Bundle
@@ -30,11 +29,10 @@ if TYPE_CHECKING:
     from .plans import ExitRecord
     from .tracked_process import Process
 
-Forked = tuple[int, socket.socket, tuple[int, ...]]
-"""A child: its pid, the socket for its reports, the pids of its helpers."""
 STOPPED_LOOK_S, STOPPED_LOOKS = 0.5, 6
 """Other processes in a container can stop a process before it executes its program. It is continued this many times,
 then killed."""
+DECLINED_LINES_MAX = 64
 KILLED_IN_SETUP = "the process was killed before it could become the program"
 
 
@@ -54,6 +52,8 @@ class ProcessTable:
         self._copier, self._clean = copier, clean
         self._ooms = Ooms(loop, self._tell_oom)
         self._by_key: dict[tuple[str, str], Process] = {}
+        self._starting: set[Process] = set()
+        self._declined: set[str] = set()
         self._strays: dict[int, int] = {}
         self._unborn: list[Process] = []
         """Processes that their helper has not forked yet, or whose first report was not read."""
@@ -74,7 +74,7 @@ class ProcessTable:
     @property
     def starting(self) -> int:
         """The number of containers whose first process has not executed its program yet."""
-        return sum(not process.started for process in (*self._unborn, *self.by_pid.values()) if not process.exec_id)
+        return sum(not process.exec_id for process in self._starting)
 
     @property
     def containers(self) -> set[str]:
@@ -84,20 +84,6 @@ class ProcessTable:
         return self._ooms.count(process)
 
     # ---- starts
-
-    def begin(self, process: Process, null: int, uid: int, fork: Callable[[Stdio], Forked]) -> None:
-        """Fork a child with the stdio of the process. uid: its user in the container. Raises what `fork` raises, after
-        cleaning up."""
-        theirs: list[int] = []
-        try:
-            process.pid, process.report, process.builders = fork(process.open_stdio(null, theirs, uid))
-        except BaseException:
-            process.close()
-            raise
-        finally:
-            for fd in theirs:
-                os.close(fd)
-        self.hear(process)
 
     def hear(self, process: Process) -> None:
         """Read a child's reports until it execs. The child exists already, or its helper will fork it."""
@@ -114,6 +100,7 @@ class ProcessTable:
     def enter(self, process: Process) -> None:
         """Add a process to the table, possibly without a pid."""
         self._by_key[process.key] = process
+        self._starting.add(process)
 
     def adopt(self, process: Process) -> None:
         """Take over a process that a foreign runtime has started. It may have ended already."""
@@ -127,7 +114,7 @@ class ProcessTable:
         now. births: stop when its pid is known."""
         report = process.report
         assert report is not None
-        failure: tuple[str, int, int] | None = None
+        failure: reports.Report | None = None
         while True:
             try:
                 message = reports.receive(report)
@@ -148,8 +135,8 @@ class ProcessTable:
                     return
             elif message.kind == "ready":
                 process.ready = True
-            elif message.kind == "error":
-                failure = message.words, message.exit_code, message.number
+            elif message.kind in ("error", "declined"):
+                failure = message
             if message.fd >= 0:
                 os.close(message.fd)
             if failure is not None:
@@ -158,12 +145,43 @@ class ProcessTable:
         self._loop.forget(process)
         report.close()
         process.report = None
-        if failure is None and not process.ready:
-            failure = KILLED_IN_SETUP, 128, 0  # by an OOM kill, for example: the limit was too low even for the setup
-        if failure is not None:
-            self.fail(process, *failure, reaped=reaped)
-        else:
+        if failure is None and process.ready:
             self._is_there(process)
+        elif failure is None:  # an OOM kill, for example: the limit was too low even for the setup
+            self.fail(process, KILLED_IN_SETUP, 128, 0, reaped=reaped)
+        elif failure.kind == "declined" and process.second_way is not None:
+            self._log_once(f"a list of steps ended at system call {failure.words[:8]!r}, errno {failure.number & 0xFF}")
+            self._fork_again(process, process.second_way, reaped=reaped)
+        else:
+            self.fail(process, failure.words, failure.exit_code, failure.number, reaped=reaped)
+
+    def _log_once(self, line: str) -> None:
+        if line not in self._declined and len(self._declined) < DECLINED_LINES_MAX:
+            self._declined.add(line)
+            print(line, file=sys.stderr, flush=True)
+
+    def _fork_again(self, process: Process, second_way: Callable[[], None], *, reaped: bool) -> None:
+        """Fork a process in the second way, when the children of the first are gone, and their overlay with them."""
+        left = {pid for pid in process.builders if pid in self.helpers}
+        left |= {process.pid} if process.pid and not reaped else set()
+        self._remove(process)
+        process.pid, process.builders, process.ready, process.second_way = 0, (), False, None
+        self.enter(process)
+
+        def go_on(status: int = 0) -> None:
+            if not left.isdisjoint(self.helpers):
+                return
+            try:
+                second_way()
+            except OSError as error:
+                self.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
+            else:
+                self.hear(process)
+
+        for pid in left:
+            self._end(pid)
+            self.helpers[pid] = go_on
+        go_on()
 
     def _keep_going(self, process: Process, looks: int) -> None:
         """Other processes in the pid namespace can see the child, and may send SIGSTOP before it executes its program.
@@ -193,6 +211,8 @@ class ProcessTable:
 
     def _is_there(self, process: Process) -> None:
         process.started, process.begun_ns = True, time.monotonic_ns()
+        self._starting.discard(process)
+        process.settle()
         self._copier.open(process)
         self._reply(process, True, process.pid)
         self._ooms.watch(process)
@@ -229,6 +249,7 @@ class ProcessTable:
 
     def _remove(self, process: Process) -> None:
         self.by_pid.pop(process.pid, None)
+        self._starting.discard(process)
         if process in self._unborn:
             self._unborn.remove(process)
         if self._by_key.get(process.key) is process:
@@ -257,10 +278,10 @@ class ProcessTable:
                 helper(status)
             elif process is not None:
                 self._on_exit(process, status)
-            elif self.helpers:
+            else:
                 # A process that the subreaper inherited, or a container's process that ended before its runtime did.
                 self._strays[pid] = status
-            if not self.helpers:
+            if not any(starting.bundle for starting in self._starting):
                 self._strays.clear()
 
     def kill(self) -> None:

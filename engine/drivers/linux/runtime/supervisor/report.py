@@ -19,7 +19,8 @@ _ANCILLARY = socket.CMSG_SPACE(12) + socket.CMSG_SPACE(4)
 
 class Report:
     """kind: `terminal` (fd: its master), `born` (the child is inside the container's pid namespace), `ready` (only exec
-    is left), `error` (words, exit_code, and errno as `number`). sender: the pid in the supervisor's pid namespace."""
+    is left), `error` (words, exit_code, and errno as `number`), `declined` (a step of a list failed; words: its system
+    call's number). sender: the pid in the supervisor's pid namespace."""
 
     __slots__ = ("exit_code", "fd", "kind", "number", "sender", "words")
 
@@ -35,11 +36,14 @@ def pair() -> tuple[socket.socket, socket.socket]:
     return ours, theirs
 
 
+def packet(kind: str, words: str = "", exit_code: int = 0, number: int = 0) -> bytes:
+    return f"{kind} {exit_code} {number} {words}".encode(errors="replace")[:PACKET_MAX]
+
+
 def send(sock: socket.socket, kind: str, words: str = "", exit_code: int = 0, number: int = 0, fd: int = -1) -> None:
     """Raises BrokenPipeError if the supervisor has died."""
-    packet = f"{kind} {exit_code} {number} {words}".encode(errors="replace")[:PACKET_MAX]
     rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", (fd,)))] if fd >= 0 else []
-    sock.sendmsg([packet], rights)
+    sock.sendmsg([packet(kind, words, exit_code, number)], rights)
 
 
 def receive(sock: socket.socket) -> Report | None:

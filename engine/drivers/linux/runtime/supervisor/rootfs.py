@@ -61,29 +61,46 @@ def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
     if not lowers:
         k.mount(os.fsencode(layer["upper"]), target, None, k.MS_BIND)
         return
-    rest = [(b"upperdir", os.fsencode(layer["upper"])), (b"workdir", os.fsencode(layer["work"]))]
-    # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not show
-    # what changed.
-    rest += [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
-    if layer.get("volatile"):
-        rest.append((b"volatile", b""))
-    tail = b"," + b",".join(key + b"=" + _escaped(value) if value else key for key, value in rest)
-    joined = b"lowerdir=" + b":".join(_escaped(lower) for lower in lowers) + tail
+    joined = overlay_text(lowers, layer)
     if len(joined) < OPTIONS_MAX:
         k.mount(b"overlay", target, b"overlay", 0, joined)
         return
     try:
-        tree = k.make_filesystem(b"overlay", [(b"lowerdir+", lower) for lower in lowers] + rest)
+        tree = k.make_filesystem(b"overlay", [(b"lowerdir+", lower) for lower in lowers] + _upper_options(layer))
     except OSError:
         common = os.path.commonpath(lowers)
-        relative = b":".join(_escaped(os.path.relpath(lower, common)) for lower in lowers)
+        relative = [os.path.relpath(lower, common) for lower in lowers]
         os.chdir(common)
-        k.mount(b"overlay", target, b"overlay", 0, b"lowerdir=" + relative + tail)
+        k.mount(b"overlay", target, b"overlay", 0, overlay_text(relative, layer))
         return
     target_fd = os.open(target, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     k.move_mount(tree, target_fd)
     os.close(target_fd)
     os.close(tree)
+
+
+def overlay_text(lowers: list[bytes], layer: RootfsPlan) -> bytes:
+    """Return the options of an overlay for mount(2)."""
+    rest = (key + b"=" + _escaped(value) if value else key for key, value in _upper_options(layer))
+    return b",".join((b"lowerdir=" + b":".join(map(_escaped, lowers)), *rest))
+
+
+def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
+    options = [(b"upperdir", os.fsencode(layer["upper"])), (b"workdir", os.fsencode(layer["work"]))]
+    # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not show
+    # what changed.
+    options += [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
+    if layer.get("volatile"):
+        options.append((b"volatile", b""))
+    return options
+
+
+def allow_another_mount(layer: RootfsPlan) -> None:
+    """Remove the mark for which the kernel refuses to mount a volatile overlay a second time."""
+    mark = layer["work"] + "/work/incompat/volatile"
+    if layer["work"] and os.path.exists(mark + "/dirty"):
+        os.unlink(mark + "/dirty")
+        os.rmdir(mark)
 
 
 def shift_layers(layer: RootfsPlan, place: bytes, user_namespace: int) -> RootfsPlan:
@@ -302,17 +319,25 @@ def _clone_beneath(base: int, path: bytes, *, recursive: bool) -> int:
         os.close(found)
 
 
-def _clone_tree(source: bytes, *, recursive: bool) -> int:
-    """Return a detached copy of the mounts at `source`. `/proc/<pid>/root/...` is in another container's mount
-    namespace, whose mounts can only be copied from inside it."""
+def locate(source: bytes) -> tuple[bytes, bytes]:
+    """Return the mount namespace of a bind's source (b"" for the own), and its path there. `/proc/<pid>/root/...` is in
+    another container's mount namespace, whose mounts can only be copied from inside it."""
     parts = source.split(b"/", 4)
-    if not (len(parts) == 5 and parts[1] == b"proc" and parts[2].isdigit() and parts[3] == b"root"):
-        return k.open_tree(source, recursive=recursive)
+    if len(parts) == 5 and parts[1] == b"proc" and parts[2].isdigit() and parts[3] == b"root":
+        return b"/proc/" + parts[2] + b"/ns/mnt", b"/" + parts[4]
+    return b"", source
+
+
+def _clone_tree(source: bytes, *, recursive: bool) -> int:
+    """Return a detached copy of the mounts at `source`."""
+    namespace, path = locate(source)
+    if not namespace:
+        return k.open_tree(path, recursive=recursive)
     own = os.open(b"/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-    other = os.open(b"/proc/" + parts[2] + b"/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
+    other = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
     k.setns(other, k.CLONE_NEWNS)
     try:
-        return k.open_tree(b"/" + parts[4], recursive=recursive)
+        return k.open_tree(path, recursive=recursive)
     finally:
         k.setns(own, k.CLONE_NEWNS)
         os.close(own)
@@ -354,7 +379,7 @@ def _cgroup(root_fd: int, entry: MountPlan, destination: bytes) -> None:
         else:
             k.mount(own_group.encode(), place, None, k.MS_BIND | k.MS_REC)
             # A bind has the attributes of its source until they are set.
-            k.set_mount_attributes(-100, place, entry["flags"] & ATTRIBUTES, recursive=True)
+            k.set_mount_attributes(k.AT_FDCWD, place, entry["flags"] & ATTRIBUTES, recursive=True)
     for name, link in entry["links"]:
         os.symlink(name, through(top) + b"/" + link.encode())
     os.close(top)

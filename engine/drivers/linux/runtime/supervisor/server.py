@@ -1,7 +1,7 @@
 """The supervisor: starts processes, keeps their descriptors, reaps them, and keeps their exits.
 
 Owns the requests that an engine can send. Plans come ready to execute. Other modules track processes
-(process_table.py), call other runtimes (foreign_runs.py), copy streams (copier_link.py) and talk to engines
+(process_table.py), start them (native_runs.py, foreign_runs.py), copy streams (copier_link.py) and talk to engines
 (engine_connections.py). Single-threaded, so that forking is safe and nothing needs a lock.
 
 Each `_do_` method handles one request; its keyword parameters are the request's arguments.
@@ -18,30 +18,26 @@ import time
 from . import kernel as k
 from . import launch
 from . import process as p
-from .child import Settings, Stdio
+from .child import Settings
 from .copier_link import CopierLink
 from .engine_connections import LATER, Connection, EngineConnections
 from .foreign_runs import ForeignRuns
 from .groups import Groups
 from .journal import Journal
 from .loop import Loop
-from .prefork import Prefork
+from .native_runs import NativeRuns
 from .process_table import ProcessTable
-from .tracked_process import Process
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from typing import Any
 
     from .foreign import Bundle
     from .plans import ContainerPlan, ExecPlan, ForeignPlan, GroupPlan
-    from .process_table import Forked
 
 IDLE_S = 60.0
 SWEEP_S = 0.2
 SHUTDOWN_S = 5.0
-CAP_SYS_MODULE, CAP_SYS_PTRACE = 1 << 16, 1 << 19
 
 
 class Supervisor:
@@ -62,10 +58,8 @@ class Supervisor:
         self._lives = ProcessTable(self._loop, self._engines, self._groups, self._journal, self._copier, self._clean)
         self._null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         self._foreign = ForeignRuns(exec_root, self._settings, self._null, self._groups, self._lives)
-        self._ahead = Prefork(self._loop, self._settings, self._lives.helpers)
-        self._lives.on_container_end = self._ahead.end_all
+        self._native = NativeRuns(self._loop, self._settings, self._null, self._groups, self._lives)
         self._placeholders: set[int] = set()
-        self._capabilities = 0
         self._idle_since = time.monotonic()
         self._stopping = False
 
@@ -81,7 +75,7 @@ class Supervisor:
         # Containers get the limit with which the engine was started. The supervisor itself needs many descriptors.
         self._settings.limits = [(resource.RLIMIT_NOFILE, soft, hard)]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        self._capabilities = _own_capabilities()
+        self._native.prepare()
         self._take_signals()
         self._engines.listen()
         self._copier.start()
@@ -137,7 +131,11 @@ class Supervisor:
         try:
             return self._start(caller, fds, plan)
         finally:
-            self._release(plan["placeholder"])
+            process, placeholder = self._lives.find(plan["container_id"]), plan["placeholder"]
+            if process is not None and process.second_way is not None:  # the cgroup must outlive its first child
+                process.releases.append(lambda: self._release(placeholder))
+            else:
+                self._release(placeholder)
 
     def _start(self, caller: tuple[Connection, int], fds: list[int], plan: ContainerPlan) -> object:
         container, run = plan["container_id"], plan["run"]
@@ -150,33 +148,7 @@ class Supervisor:
             return known.pid if known.started else LATER
         if (container, "", run) in self._lives.exits:
             return 0
-        self._groups.make(container, plan["cgroup"])
-        process = Process(container, "", run, plan["stdio"])
-        process.group, process.kills_group = plan["cgroup"], not plan["own_pid_namespace"]
-        process.filter = {
-            "seccomp": plan["process"]["seccomp"],
-            "seccomp_flags": plan["process"]["seccomp_flags"],
-            "seccomp_early": plan["process"]["seccomp_early"],
-        }
-        process.user = plan["user_namespace"]
-        process.entry = {
-            "keyring": plan["keyring"],
-            "oom_score_adj": plan["oom_score_adj"],
-            "process": {"apparmor": plan["process"]["apparmor"]},
-        }
-        netns = process.take_log(fds)
-        self._bound(plan)
-        process.traces = _traces(plan["process"]["bounding"])
-        if plan["pid_namespace"]:
-            donor = self._lives.by_pid.get(int(plan["pid_namespace"].split("/")[2]))
-            process.pids = donor.pids if donor else ""
-        plan["traced"] = self._lives.is_traced(process.pids)
-        try:
-            self._begin(process, plan, lambda stdio: launch.fork_container(plan, stdio, netns, self._settings))
-        except BaseException:
-            self._groups.discard(container)
-            raise
-        process.answer = caller
+        self._native.start(fds, plan).answer = caller
         return LATER
 
     def _do_hold(self, caller: tuple[Connection, int], fds: list[int]) -> int:
@@ -206,40 +178,15 @@ class Supervisor:
             return known.pid if known.started else LATER
         if target.bundle is not None:
             self._foreign.execute(caller, target, plan)
-            return LATER
-        process = self._ahead.release(target, plan, lambda: self._complete(target, plan), self._null)
-        if process is None:
-            process = self._complete(target, plan)
-            self._begin(process, plan, lambda stdio: launch.fork_exec(plan, stdio, target.pid, self._settings))
         else:
-            self._lives.hear(process)
-        process.answer = caller
+            self._native.execute(target, plan).answer = caller
         return LATER
 
     def _do_expect(self, caller: tuple[Connection, int], fds: list[int], *, plan: ExecPlan) -> None:
         """Prepare for an `execute` with the same plan."""
         target = self._lives.find(plan["container_id"])
-        if target is not None and target.can_be_entered:
-            self._ahead.prepare(target, plan, lambda: self._complete(target, plan), self._null)
-
-    def _complete(self, target: Process, plan: ExecPlan) -> Process:
-        """Complete an exec's plan with the container's settings."""
-        process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
-        plan["cgroup"] = {"into": target.group["into"], "join": self._groups.doors(target.id)}
-        plan["process"] = {**plan["process"], **target.filter}
-        plan["user_namespace"] = process.user = target.user
-        self._bound(plan)
-        process.pids, process.traces = target.pids, _traces(plan["process"]["bounding"])
-        plan["traced"] = self._lives.is_traced(target.pids)
-        return process
-
-    def _begin(self, process: Process, plan: ContainerPlan | ExecPlan, fork: Callable[[Stdio], Forked]) -> None:
-        self._lives.begin(process, self._null, plan["process"]["uid"], fork)
-
-    def _bound(self, plan: ContainerPlan | ExecPlan) -> None:
-        """Remove capabilities that the supervisor itself does not have (as runc does)."""
-        for name in ("bounding", "permitted", "effective", "inheritable", "ambient"):
-            plan["process"][name] &= self._capabilities
+        if target is not None and target.can_be_entered and self._lives.find(target.id, plan["exec_id"]) is None:
+            self._native.expect(target, plan)
 
     def _do_start_foreign(self, caller: tuple[Connection, int], fds: list[int], *, plan: ForeignPlan) -> object:
         """Like `start`, with another OCI runtime. `plan["config"]` is its config.json."""
@@ -302,25 +249,7 @@ class Supervisor:
         self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, exec_id: str,
         want: dict[str, bool], detach_keys: bytes, early_input: bytes,
     ) -> object:  # fmt: skip
-        if exec_id:
-            # Before the message to the copier, which may take this CPU when it wakes up
-            self._approach(container_id, exec_id)
         return self._copier.attach(caller[0], fds[0], container_id, exec_id, want, detach_keys, early_input)
-
-    def _do_approach(self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, exec_id: str) -> None:
-        if self._ahead.has_room:
-            self._approach(container_id, exec_id)
-
-    def _approach(self, container_id: str, exec_id: str) -> None:
-        """Fork a child ahead for an exec that does not exist yet, because a client that attaches to it starts it
-        next."""
-        target = self._lives.find(container_id)
-        if target is not None and target.can_be_entered and self._lives.find(container_id, exec_id) is None:
-            try:
-                doors, traced = self._groups.doors(container_id), self._lives.is_traced(target.pids)
-                self._ahead.begin((container_id, exec_id), target, doors, traced=traced)
-            except OSError:
-                pass  # the exec itself reports the error
 
     def _do_cancel(self, caller: tuple[Connection, int], fds: list[int], *, ident: int) -> None:
         self._copier.cancel(ident)
@@ -352,7 +281,7 @@ class Supervisor:
 
     def _do_shutdown(self, caller: tuple[Connection, int], fds: list[int]) -> None:
         """Kill everything and end the supervisor. Only for tests, never used when an engine stops."""
-        self._ahead.end_all()
+        self._native.end()
         for pid in list(self._placeholders):
             self._release(pid)
         self._lives.kill()
@@ -361,17 +290,3 @@ class Supervisor:
         while not self._groups.sweep() and time.monotonic() < deadline:
             time.sleep(0.01)
         self._stopping = True
-
-
-def _traces(capabilities: int) -> bool:
-    """Whether a process may inspect others. Privileged processes do not count, because they have access to the whole
-    kernel anyway."""
-    return capabilities & (CAP_SYS_MODULE | CAP_SYS_PTRACE) == CAP_SYS_PTRACE
-
-
-def _own_capabilities() -> int:
-    with open("/proc/self/status") as status:
-        for line in status:
-            if line.startswith("CapPrm:"):
-                return int(line[7:], 16)
-    return 0

@@ -17,15 +17,18 @@ from .logs.files import open_log
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from .engine_connections import Connection
     from .foreign import Bundle
-    from .plans import ContainerEntry, FilterPlan, GroupPlan, StdioPlan, StreamPlan, UserNamespace
+    from .plans import FilterPlan, GroupPlan, StdioPlan, StreamPlan, UserNamespace
 
-
+Forked = tuple[int, socket.socket, tuple[int, ...]]
+"""A child: its pid, the socket for its reports, the pids of its helpers. The pid is 0 if it joins a pid namespace: then
+a helper forks it, and it reports its pid."""
 NO_GROUP: GroupPlan = {
     "made": False, "trees": [], "join": [], "writes": [], "into": "", "oom": "", "device_program": b"",
 }  # fmt: skip
-NO_ENTRY: ContainerEntry = {"keyring": b"", "oom_score_adj": None, "process": {"apparmor": ""}}
 NO_FILTER: FilterPlan = {"seccomp": b"", "seccomp_flags": 0, "seccomp_early": False}
 """Those of execs, which use their container's."""
 
@@ -35,10 +38,9 @@ class Process:
     supervisor's ends of its pipes, by name. master: of its terminal, or -1. log_fd: the log's file or the connection to
     its server, until a copier has it. spool_fd: entries that its server has not taken yet (logs/spool.py)."""
 
-    __slots__ = ("answer", "begun_ns", "builders", "bundle", "entry", "exec_id", "fds", "filter", "group", "id",
-                 "kills_group", "log_fd", "master", "pid", "pids", "ready", "report", "run", "shape", "spool_fd",
-                 "started", "traces",
-                 "user")  # fmt: skip
+    __slots__ = ("answer", "begun_ns", "builders", "bundle", "exec_id", "fds", "filter", "group", "id", "kills_group",
+                 "log_fd", "master", "pid", "pids", "ready", "releases", "report", "run", "second_way", "shape",
+                 "spool_fd", "started", "traces", "user")  # fmt: skip
 
     def __init__(self, container_id: str, exec_id: str, run: int, shape: StdioPlan) -> None:
         self.id, self.exec_id, self.run, self.shape = container_id, exec_id, run, shape
@@ -54,8 +56,6 @@ class Process:
         self.fds: dict[str, int] = {}
         self.group: GroupPlan = NO_GROUP
         self.kills_group = False
-        self.entry: ContainerEntry = NO_ENTRY
-        """The part of its plan that execs need to enter the container (prefork.py)."""
         self.filter: FilterPlan = NO_FILTER
         """The part of its plan about the seccomp filter."""
         self.builders: tuple[int, ...] = ()
@@ -66,6 +66,10 @@ class Process:
         """Whether it may inspect the processes that it sees."""
         self.user: UserNamespace | None = None
         """Its user namespace, as in plans."""
+        self.second_way: Callable[[], None] | None = None
+        """Forks it again if a step of its list fails (native_runs.py)."""
+        self.releases: list[Callable[[], None]] = []
+        """They give back what it needs only until it has started or failed."""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -88,10 +92,31 @@ class Process:
             fds = fds[:-1]
         return fds[0] if fds else -1
 
+    def hold(self, fd: int) -> int:
+        """Return a descriptor, and close it when the process has started or failed."""
+        self.releases.append(lambda: os.close(fd))
+        return fd
+
+    def settle(self) -> None:
+        """The process has started or failed."""
+        self.second_way = None
+        while self.releases:
+            self.releases.pop()()
+
+    def fork(self, null: int, uid: int, fork: Callable[[child.Stdio], Forked]) -> None:
+        """Fork a child with new pipes. uid: its user in the container. Raises what `fork` raises."""
+        self._close_stdio()
+        theirs: list[int] = []
+        try:
+            self.pid, self.report, self.builders = fork(self.open_stdio(null, theirs, uid))
+        finally:
+            for fd in theirs:
+                os.close(fd)
+
     def open_stdio(self, null: int, theirs: list[int], uid: int = 0) -> child.Stdio:
         """Open the log, so that an error fails the start, and create the pipes. The child's ends are also added to
         `theirs`, to be closed after the fork. uid: the user in the container, who may open /dev/stdout by its name."""
-        if self.shape["log"]["driver"] in FILES:
+        if self.log_fd < 0 and self.shape["log"]["driver"] in FILES:
             self.log_fd = open_log(self.shape["log"]["path"])
         if self.shape["tty"]:
             return child.Stdio(null, null, null)
@@ -161,7 +186,19 @@ class Process:
             fcntl.ioctl(self.master, termios.TIOCSWINSZ, struct.pack("4H", height, width, 0, 0))
 
     def close(self) -> None:
-        for fd in (*self.fds.values(), self.master, self.log_fd, self.spool_fd):
-            if fd >= 0:
-                os.close(fd)
-        self.fds, self.master, self.log_fd, self.spool_fd = {}, -1, -1, -1
+        self.settle()
+        self._close_stdio()
+        _close(self.log_fd, self.spool_fd)
+        self.log_fd = self.spool_fd = -1
+        if self.report is not None:
+            self.report.close()
+
+    def _close_stdio(self) -> None:
+        _close(*self.fds.values(), self.master)
+        self.fds, self.master = {}, -1
+
+
+def _close(*fds: int) -> None:
+    for fd in fds:
+        if fd >= 0:
+            os.close(fd)

@@ -1,0 +1,176 @@
+"""Starts containers and execs without another OCI runtime, in one of two ways.
+
+The first way is a list of system calls (steps.py) that a child of the runner follows (runner.py). The second is a child
+of this interpreter (launch.py, child.py). It is used if there is no runner, if no list can say the plan, and after a
+step of the list has failed. So only the second way has error messages and rare cases.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+
+from . import kernel as k
+from . import launch, rootfs, steps, wire
+from .prefork import Prefork
+from .runner import Runner
+from .tracked_process import Process
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .child import Settings, Stdio
+    from .groups import Groups
+    from .loop import Loop
+    from .plans import ContainerPlan, ExecPlan
+    from .process_table import ProcessTable
+    from .tracked_process import Forked
+
+CAP_SYS_MODULE, CAP_SYS_PTRACE = 1 << 16, 1 << 19
+
+
+class NativeRuns:
+    """null: an open /dev/null."""
+
+    def __init__(self, loop: Loop, settings: Settings, null: int, groups: Groups, lives: ProcessTable) -> None:
+        self._settings, self._null, self._groups, self._lives = settings, null, groups, lives
+        self._runner = Runner(lives.helpers, settings)
+        self._ahead = Prefork(loop, lives.helpers)
+        self._capabilities = 0
+        lives.on_container_end = self._ahead.end_all
+
+    def prepare(self) -> None:
+        self._capabilities = _own_capabilities()
+        self._runner.find()
+
+    def end(self) -> None:
+        """End the children that belong to no container."""
+        self._ahead.end_all()
+        self._runner.end()
+
+    def start(self, fds: list[int], plan: ContainerPlan) -> Process:
+        """Begin a container's first process. Raises OSError."""
+        container = plan["container_id"]
+        self._groups.make(container, plan["cgroup"])
+        process = Process(container, "", plan["run"], plan["stdio"])
+        process.group, process.kills_group = plan["cgroup"], not plan["own_pid_namespace"]
+        process.filter = {
+            "seccomp": plan["process"]["seccomp"],
+            "seccomp_flags": plan["process"]["seccomp_flags"],
+            "seccomp_early": plan["process"]["seccomp_early"],
+        }
+        if plan["pid_namespace"]:
+            donor = self._lives.by_pid.get(int(plan["pid_namespace"].split("/")[2]))
+            process.pids = donor.pids if donor else ""
+
+        def by_list(stdio: Stdio) -> Forked:
+            joined = joins + [(netns, k.CLONE_NEWNET)] * (netns >= 0)
+            listed = steps.container(plan, [flag for _, flag in joined], self._settings)
+            given = (stdio.stdin, stdio.stdout, stdio.stderr, *(fd for fd, _ in joined))
+            pid, report = self._runner.create(plan["clone_flags"], plan["cgroup"]["into"], given, listed)
+            return (0, report, (pid,)) if plan["pid_namespace"] else (pid, report, ())
+
+        def by_interpreter(stdio: Stdio) -> Forked:
+            rootfs.allow_another_mount(plan["rootfs"])
+            plan["traced"] = self._lives.is_traced(process.pids)
+            return launch.fork_container(plan, stdio, netns, joins, self._settings)
+
+        try:
+            netns = process.take_log(fds)
+            netns = process.hold(os.dup(netns)) if netns >= 0 else -1
+            # Joining a pid namespace affects only children of the process; see child.py.
+            paths = (*plan["joins"], (plan["pid_namespace"], k.CLONE_NEWPID))
+            joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]
+            self._fork(process, plan, by_list, by_interpreter)
+        except BaseException:
+            process.close()
+            self._groups.discard(container)
+            raise
+        self._lives.hear(process)
+        return process
+
+    def expect(self, target: Process, plan: ExecPlan) -> None:
+        """Prepare for an `execute` with the same plan. Raises OSError."""
+        key, given = (target.id, plan["exec_id"]), self._given(target, plan)
+        if self._ahead.wants(key, given):
+            self._ahead.keep(self._fork_exec(target, plan, waits=True), given)
+
+    def execute(self, target: Process, plan: ExecPlan) -> Process:
+        """Begin an additional process in the container whose first process is `target`. Raises OSError."""
+        process = self._ahead.release((target.id, plan["exec_id"]), self._given(target, plan))
+        process = process or self._fork_exec(target, plan, waits=False)
+        self._lives.hear(process)
+        return process
+
+    def _given(self, target: Process, plan: ExecPlan) -> bytes:
+        """Return everything on which the child of an exec depends."""
+        return wire.encode((plan, target.pid, self._lives.is_traced(target.pids)))
+
+    def _fork_exec(self, target: Process, plan: ExecPlan, *, waits: bool) -> Process:
+        process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
+        process.pids = target.pids
+        plan["process"] = {**plan["process"], **target.filter}
+        plan["user_namespace"] = target.user
+
+        def entrance() -> int:
+            if self._lives.find(target.id) is not target:  # its pid may be another process's by now
+                raise ProcessLookupError(3, f"container {target.id} is not running")
+            plan["cgroup"] = {"into": target.group["into"], "join": self._groups.doors(target.id)}
+            return process.hold(k.pidfd_open(target.pid))
+
+        def by_list(stdio: Stdio) -> Forked:
+            given = (stdio.stdin, stdio.stdout, stdio.stderr, entrance(), *plan["cgroup"]["join"])
+            listed = steps.further(plan, self._settings, waits=waits)
+            pid, report = self._runner.create(0, plan["cgroup"]["into"], given, listed)
+            return 0, report, (pid,)
+
+        def by_interpreter(stdio: Stdio) -> Forked:
+            plan["traced"] = self._lives.is_traced(target.pids)
+            is_ordered = self._lives.find(*process.key) is process
+            return launch.fork_exec(plan, stdio, entrance(), self._settings, waits=waits and not is_ordered)
+
+        try:
+            self._fork(process, plan, by_list, by_interpreter)
+        except BaseException:
+            process.close()
+            raise
+        return process
+
+    def _fork(
+        self,
+        process: Process,
+        plan: ContainerPlan | ExecPlan,
+        by_list: Callable[[Stdio], Forked],
+        by_interpreter: Callable[[Stdio], Forked],
+    ) -> None:
+        for name in ("bounding", "permitted", "effective", "inheritable", "ambient"):
+            plan["process"][name] &= self._capabilities  # as in runc, no more than the supervisor has
+        process.user, process.traces = plan["user_namespace"], _traces(plan["process"]["bounding"])
+
+        def second_way() -> None:
+            process.fork(self._null, plan["process"]["uid"], by_interpreter)
+
+        if not self._runner.is_there:
+            second_way()
+            return
+        try:
+            process.fork(self._null, plan["process"]["uid"], by_list)
+        except (OSError, ValueError, OverflowError, struct.error):
+            second_way()
+        else:
+            process.second_way = second_way
+
+
+def _traces(capabilities: int) -> bool:
+    """Whether a process may inspect others. Privileged processes do not count, because they have access to the whole
+    kernel anyway."""
+    return capabilities & (CAP_SYS_MODULE | CAP_SYS_PTRACE) == CAP_SYS_PTRACE
+
+
+def _own_capabilities() -> int:
+    with open("/proc/self/status") as status:
+        for line in status:
+            if line.startswith("CapPrm:"):
+                return int(line[7:], 16)
+    return 0
