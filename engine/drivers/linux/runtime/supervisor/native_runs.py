@@ -90,7 +90,7 @@ class NativeRuns:
         self._lives.hear(process)
         return process
 
-    def expect(self, target: Process, plan: ExecPlan) -> None:
+    def prepare_exec(self, target: Process, plan: ExecPlan) -> None:
         """Prepare for an `execute` with the same plan. Raises OSError."""
         key, given = (target.id, plan["exec_id"]), self._given(target, plan)
         if self._ahead.wants(key, given):

@@ -186,7 +186,7 @@ class Supervisor:
         """Prepare for an `execute` with the same plan."""
         target = self._lives.find(plan["container_id"])
         if target is not None and target.can_be_entered and self._lives.find(target.id, plan["exec_id"]) is None:
-            self._native.expect(target, plan)
+            self._native.prepare_exec(target, plan)
 
     def _do_start_foreign(self, caller: tuple[Connection, int], fds: list[int], *, plan: ForeignPlan) -> object:
         """Like `start`, with another OCI runtime. `plan["config"]` is its config.json."""
