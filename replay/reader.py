@@ -29,6 +29,7 @@ UNREADABLE = (sqlite3.Error, UnicodeDecodeError)
 
 ROWS_AT_ONCE = 1024
 
+IS_CLUSTER = "SELECT 1 FROM sqlite_master WHERE name='raft_state'"
 COMMITTED = "SELECT last FROM entries WHERE entry=(SELECT committed FROM raft_state)"
 """For the log of a cluster (engine/raft/storage.py)."""
 
@@ -87,7 +88,7 @@ class LogReader:
     @property
     def is_of_cluster(self) -> bool:
         """Whether this is the log of a cluster, and not a node's own."""
-        return any(self._query("SELECT 1 FROM sqlite_master WHERE name='raft_state'"))
+        return any(self._query(IS_CLUSTER))
 
     @property
     def head(self) -> int:
@@ -116,6 +117,14 @@ class LogReader:
         floor = self.archive.floor
         yield from self.archive.rows(after + 1, min(upto, floor))
         yield from self._query(f"{SELECT} WHERE rowid>? AND rowid<=? ORDER BY rowid", max(after, floor), upto)
+
+    def commits(self, upto: int) -> Iterator[tuple[int, int, bytes]]:
+        """Yield (first position, last position, leaves) of all commits up to a position, sealed or not."""
+        floor = self.archive.floor
+        for file, place in self.archive.places(1, min(upto, floor)):
+            yield from ((one.first, one.last, one.leaves) for one in file.commits(place) if one.last <= upto)
+        statement = "SELECT first, last, leaves FROM chain WHERE first>? AND last<=? ORDER BY first"
+        yield from self._query(statement, floor, upto)
 
     def newest_first(self, *, upto: int) -> Iterator[Recorded]:
         floor = self.archive.floor

@@ -74,6 +74,13 @@ def check(
     _compare_heads(recorded, heads, find, note)
 
 
+def check_complete(missing: Mapping[int, int], find: Find) -> None:
+    """Check the log of a cluster. It needs no records, because nothing is ever removed from it."""
+    for first, count in missing.items():
+        if count:
+            find(first, "removed", f"{count} events of this segment are missing, and a swarm's log keeps all events")
+
+
 def _check_unrecorded(missing: Mapping[int, int], heads: Sequence[int], find: Find, note: Note) -> None:
     """Check a log of release 0.1.0, which removed events without a record."""
     note("the log has no record of its segments, as release 0.1.0 left it: the next start of the engine begins one")

@@ -24,7 +24,7 @@ from engine.eventlog.archive.segment import Row, SegmentError
 from engine.eventlog.archive.store import FOLDER, Archive, SegmentEntry, manifest
 from replay import derived, removals, segments
 from replay.feed import FeedComparison
-from replay.reader import UNREADABLE, open_read_only
+from replay.reader import IS_CLUSTER, UNREADABLE, open_read_only
 
 FINDINGS_MAX = 200
 
@@ -122,6 +122,7 @@ class _Checker:
         self._unproven: set[int] = set()
         self._notes: list[str] = []
         self._records: list[Row] = []
+        self._of_cluster = False
         self._segments: Sequence[SegmentEntry] = ()
         self._missing: Mapping[int, int] = {}
         self._floor, self._floor_seal = 0, chain.GENESIS
@@ -146,6 +147,7 @@ class _Checker:
         self._seals.update(walked.seals)
         self._segments, self._missing = archive.segments, walked.missing
         self._records += walked.records
+        self._of_cluster = connection.execute(IS_CLUSTER).fetchone() is not None
 
     def check(self, connection: sqlite3.Connection) -> None:
         self._read_commits(connection)
@@ -156,6 +158,9 @@ class _Checker:
 
     def check_removals(self, heads: Sequence[int]) -> None:
         """Check whether the log explains the events that are missing from its segments."""
+        if self._of_cluster:
+            removals.check_complete(self._missing, self.find)
+            return
         recorded = removals.read(self._records)
         removals.check(self._segments, self._missing, recorded, heads, self.find, self._notes.append)
 

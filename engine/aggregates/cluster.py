@@ -225,6 +225,11 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         """The root that signs new certificates."""
         return self.next_root or self.root
 
+    @property
+    def trusted(self) -> tuple[str, ...]:
+        """The root certificates that nodes trust (PEM), the signing one first."""
+        return tuple(dict.fromkeys(each.trust.certificate for each in (self.next_root, self.root) if each is not None))
+
 
 def evolve(state: ClusterState, event: ClusterEvent) -> ClusterState:
     match event:

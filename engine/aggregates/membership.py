@@ -55,10 +55,11 @@ class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportRole(MembershipCommand, frozen=True, kw_only=True):
-    """This node became a manager (peer is its number) or a worker (0)."""
+    """This node became a manager (peer is its number) or a worker (0). history: the cluster's, for a manager."""
 
     at: int
     peer: int
+    history: str = ""
 
 
 class ReportManagers(MembershipCommand, frozen=True, kw_only=True):
@@ -105,6 +106,7 @@ class MembershipRoleChanged(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "membership.role_changed"
     at: int
     peer: int = 0
+    history: str = ""
 
 
 class MembershipManagersChanged(Event, frozen=True, kw_only=True):
@@ -198,7 +200,7 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
         case MembershipForked():
             return replace(state, history=event.history, addresses=event.addresses)
         case MembershipRoleChanged():
-            return replace(state, peer=event.peer)
+            return replace(state, peer=event.peer, history=event.history or state.history, told=0)
         case MembershipManagersChanged():
             return replace(state, managers=event.managers)
         case ClusterChanged():
@@ -221,7 +223,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
         return ()
     match command:
         case ReportRole():
-            return (MembershipRoleChanged(at=command.at, peer=command.peer),) if state.peer != command.peer else ()
+            changed = MembershipRoleChanged(at=command.at, peer=command.peer, history=command.history)
+            return (changed,) if state.peer != command.peer else ()
         case ReportManagers(managers=managers):
             return (MembershipManagersChanged(managers=managers),) if managers != state.managers else ()
         case ForkCluster():

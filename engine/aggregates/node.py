@@ -140,7 +140,8 @@ UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {NodeUpdated: LIVING, NodeMan
 
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
-    """version: counts changes by users. peer: the node's number among Raft's members, 0 for a worker."""
+    """version: counts changes by users. peer: the node's number among Raft's members, 0 for a worker.
+    former_peers: the numbers that it had as a manager before."""
 
     id: NodeID
     status: NodeStatus = NodeStatus.ABSENT
@@ -149,6 +150,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 0
     spec: NodeSpec = NodeSpec(role=Role.WORKER)
     peer: int = 0
+    former_peers: tuple[int, ...] = ()
     manager_address: str = ""
     description: NodeDescription = NodeDescription()
     address: str = ""
@@ -177,7 +179,8 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
         case NodeWentDown():
             return replace(now, message=event.message)
         case NodeManagerChanged():
-            return replace(now, peer=event.peer, manager_address=event.address)
+            former = state.former_peers if state.peer in (0, event.peer) else (*state.former_peers, state.peer)
+            return replace(now, peer=event.peer, former_peers=former, manager_address=event.address)
         case NodeRemoved():
             return now
         case _:

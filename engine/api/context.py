@@ -218,8 +218,8 @@ class SwarmManager(Protocol):
 
     async def execute(self, *commands: Command, cause: Cause) -> Any: ...
 
-    async def refresh(self) -> None:
-        """Bring the views to what is committed anywhere."""
+    async def refresh(self) -> bool:
+        """Bring the views to what is committed anywhere. Return False if no majority answers."""
         ...
 
     def seal(self, value: bytes) -> EncryptedValue: ...

@@ -370,7 +370,7 @@ class Application:
         for stream, version, topic, state in rows:
             position += 1
             recorded = self._recorded((position, stream, version, topic, state))
-            fold = call.written.get(stream) or self._folds.get(stream)
+            fold = call.written.get(stream) or self._folds.get(stream, begins=version == 1)
             assert version == fold.version + 1, f"{stream} has version {fold.version}, and its next event {version}"
             decider = self._deciders[recorded.kind]
             fold = call.written[stream] = Fold(decider.evolve(fold.state, recorded.event), version)

@@ -117,10 +117,10 @@ class Pump:
         cursor = after
         wanted = frozenset(topics)
         while True:
-            if cursor >= self.position:
-                cursor = await self._sleep(wanted or ANYTHING)
-            else:
+            if cursor < self.position:
                 await trio.lowlevel.checkpoint()
+            while cursor >= self.position:  # a follower's log may not have reached `after` yet
+                cursor = max(cursor, await self._sleep(wanted or ANYTHING))
             for recorded in await self._next(cursor):
                 cursor = recorded.position
                 if not wanted or recorded.kind in wanted or recorded.event.NAME in wanted:

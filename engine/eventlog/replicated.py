@@ -32,6 +32,7 @@ from engine.projections.base import Projection
 from engine.raft.messages import NOBODY, Change, ChangeKind, PeerID
 from engine.raft.node import Node, NotLeading, OutcomeUnknown
 from engine.raft.ready import Options
+from engine.raft.snapshots import Compaction, Piece, PieceRequest, Snapshots
 from engine.raft.storage import ClusterRecorder
 from engine.raft.transport import Transport
 
@@ -63,7 +64,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """One manager's place in its cluster.
 
     id: the manager's Raft id, which no other manager of this cluster has ever used. found: create a new cluster if the
-    directory has none. draw(n): returns a random number below n, for election timeouts.
+    directory has none. draw(n): returns a random number below n, for election timeouts. compaction: returns the
+    current settings.
     """
 
     id: PeerID
@@ -72,13 +74,15 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     draw: Callable[[int], int]
     found: bool = False
     options: Options = Options()
+    compaction: Callable[[], Compaction] = Compaction
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True):
-    """Commands with their names."""
+    """Commands with their names, or the request for a piece of a segment."""
 
     commands: tuple[tuple[str, msgspec.Raw], ...]
     cause: Cause
+    piece: PieceRequest | None = None
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -91,6 +95,7 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
     reason: Reason | None = None
     fault: Fault | None = None
     leads: bool = True
+    piece: Piece | None = None
 
 
 _REQUEST = msgspec.msgpack.Decoder(_Request)
@@ -169,6 +174,7 @@ class ClusterLog:
             draw=self._me.draw,
             options=self._me.options,
         )
+        self._snapshots = Snapshots(self.node, recorder, file, self._ask_for_piece, self._me.compaction)
         return self.node
 
     @contextlib.asynccontextmanager
@@ -178,6 +184,7 @@ class ClusterLog:
         async with self.application.running():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.node.run, name="raft node")
+                nursery.start_soon(self._snapshots.run, name="raft snapshots")
                 try:
                     yield self
                 finally:
@@ -198,6 +205,7 @@ class ClusterLog:
         proposed = False
         with trio.move_on_after(CALL_S):
             while True:
+                changed = self.node.changed
                 try:
                     if self.node.may_decide or term is not None:
                         proposed = True
@@ -209,7 +217,8 @@ class ClusterLog:
                     if term is not None:
                         raise
                     proposed = False
-                await self._wait_for_news()
+                with trio.move_on_after(RETRY_S):
+                    await changed.wait()
         raise OutcomeUnknown if proposed else PortError("change the swarm", NO_LEADER, fault=Fault.UNAVAILABLE)
 
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
@@ -233,7 +242,7 @@ class ClusterLog:
 
     async def _execute_there(self, leader: PeerID, commands: Sequence[Command], cause: Cause) -> Committed:
         named = tuple((self._names[type(one)], msgspec.Raw(msgspec.msgpack.encode(one))) for one in commands)
-        reply = _REPLY.decode(await self._ask(leader, msgspec.msgpack.encode(_Request(named, cause))))
+        reply = await self._ask(leader, _Request(named, cause))
         if not reply.leads:
             raise NotLeading("change the swarm", reply.refusal, retriable=True)
         if reply.reason is not None:
@@ -243,10 +252,10 @@ class ClusterLog:
         recorded = await self._applied(reply.first or reply.position, reply.position)
         return Committed(recorded=recorded if reply.first else (), position=reply.position)
 
-    async def _ask(self, leader: PeerID, request: bytes) -> bytes:
+    async def _ask(self, leader: PeerID, request: _Request) -> _Reply:
         """Return the leader's reply. Raises NotLeading, and OutcomeUnknown, also after another manager has led for a
         second: a connection to a machine without power does not fail by itself."""
-        outcome: bytes | PortError = OutcomeUnknown()
+        outcome: _Reply | PortError = OutcomeUnknown()
 
         async def watch() -> None:
             while self.node.leader in (leader, NOBODY):
@@ -257,7 +266,7 @@ class ClusterLog:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch, name="watch the leader")
             try:
-                outcome = await self._me.calls.call(leader, request)
+                outcome = await self._call(leader, request)
             except NotLeading as error:
                 outcome = error
             except PortError:
@@ -266,6 +275,19 @@ class ClusterLog:
         if isinstance(outcome, PortError):
             raise outcome
         return outcome
+
+    async def _call(self, manager: PeerID, request: _Request) -> _Reply:
+        """Raises like `Calls.call`."""
+        try:
+            return _REPLY.decode(await self._me.calls.call(manager, msgspec.msgpack.encode(request)))
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise PortError("ask another manager", f"its reply can not be read: {error}") from error
+
+    async def _ask_for_piece(self, manager: PeerID, request: PieceRequest) -> Piece:
+        reply = await self._call(manager, _Request((), Cause(actor="reactor:cluster", correlation="snapshot"), request))
+        if reply.piece is None:
+            raise PortError("fetch a segment", reply.refusal)
+        return reply.piece
 
     async def _applied(self, first: int, last: int) -> tuple[Recorded, ...]:
         """Return these events when they are in this manager's projections."""
@@ -282,6 +304,8 @@ class ClusterLog:
     async def answer(self, request: bytes) -> bytes:
         """Return the reply to another manager's call. Raises msgspec.MsgspecError if it is not a valid request."""
         asked = _REQUEST.decode(request)
+        if asked.piece is not None:
+            return msgspec.msgpack.encode(await self._piece(asked.piece))
         unknown = [name for name, _ in asked.commands if name not in self._types]
         if unknown:
             words = f"the leader runs another version, which has no {unknown[0]}: upgrade all managers"
@@ -293,6 +317,8 @@ class ClusterLog:
         return msgspec.msgpack.encode(reply)
 
     async def _reply(self, commands: Sequence[Command], cause: Cause) -> _Reply:
+        while self.leader == self.id and not self.node.may_decide:  # just elected
+            await self.node.changed.wait()
         try:
             committed = await self._execute_here(commands, cause, None)
         except Rejected as no:
@@ -304,9 +330,11 @@ class ClusterLog:
         first = committed.recorded[0].position if committed.recorded else 0
         return _Reply(first=first, position=committed.position)
 
-    async def _wait_for_news(self) -> None:
-        with trio.move_on_after(RETRY_S):
-            await self.node.changed.wait()
+    async def _piece(self, request: PieceRequest) -> _Reply:
+        try:
+            return _Reply(piece=await self._snapshots.piece(request))
+        except PortError as error:
+            return _Reply(refusal=error.message, fault=error.fault)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 

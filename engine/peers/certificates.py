@@ -39,13 +39,14 @@ class BadCertificate(ValueError):  # noqa: N818 - it says what the certificate i
 
 
 class Identity(NamedTuple):
-    """The contents of a node's certificate, and its end (UTC)."""
+    """The contents of a node's certificate, and its end (UTC). peer: a manager's number among Raft's members."""
 
     node_id: NodeID
     role: Role
     cluster_id: ClusterID
     not_before: datetime.datetime
     not_after: datetime.datetime
+    peer: int = 0
 
 
 class Root(NamedTuple):
@@ -144,6 +145,7 @@ def sign(
     cluster_id: ClusterID,
     now: datetime.datetime,
     expiry_s: float,
+    peer: int = 0,
 ) -> bytes:
     """Return a node's certificate (PEM). Raises BadCertificate for an invalid request."""
     try:
@@ -161,6 +163,7 @@ def sign(
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_id),
             x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, ROLE_NAMES[role]),
             x509.NameAttribute(NameOID.COMMON_NAME, node_id),
+            x509.NameAttribute(NameOID.SERIAL_NUMBER, str(peer)),
         ]
     )
     names = [x509.DNSName(ROLE_NAMES[role]), x509.DNSName(node_id)]
@@ -202,6 +205,7 @@ def identity_of(certificate: bytes) -> Identity:
             ClusterID(values[NameOID.ORGANIZATION_NAME]),
             read.not_valid_before_utc,
             read.not_valid_after_utc,
+            int(values.get(NameOID.SERIAL_NUMBER, 0)),
         )
     except (ValueError, KeyError, StopIteration, UnsupportedAlgorithm) as error:
         raise BadCertificate("this is no certificate of a node") from error

@@ -1,14 +1,15 @@
 """Connections from this manager to the others: Raft's messages, and commands for the leader.
 
 Owns one outgoing connection for each manager for which there are messages. It is opened when it is needed, and again
-after it was lost. Messages that cannot be sent immediately are dropped: Raft repeats those that are still valid, and
-messages for an earlier process of a manager must not reach the next one. Does not know: the managers (`Directory`), and
-handling received messages (server.py).
+after it was lost. Messages wait for one attempt to connect, because the first one to a manager may be a vote request.
+If the attempt fails, they are dropped: Raft repeats those that are still valid. Does not know: the managers
+(`Directory`), and handling received messages (server.py).
 """
 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import count
 from typing import Protocol
@@ -46,10 +47,11 @@ class Directory(Protocol):
 
 
 class _Outbox:
-    """Messages for one manager. queue: None while there is no connection."""
+    """Messages for one manager."""
 
     def __init__(self) -> None:
-        self.queue: list[AnyMessage] | None = None
+        self.queue: list[AnyMessage] = []
+        self.connected = False
         self.waiting = trio.Event()
         self.used_at = trio.current_time()
 
@@ -61,7 +63,7 @@ class PeerConnections:
         self._directory = directory
         self._outboxes: dict[PeerID, _Outbox] = {}
         self._calls: dict[PeerID, _Calls] = {}
-        self._connecting = trio.Lock()
+        self._connecting: defaultdict[PeerID, trio.Lock] = defaultdict(trio.Lock)
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -72,7 +74,7 @@ class PeerConnections:
 
     def is_connected(self, peer: PeerID) -> bool:
         outbox = self._outboxes.get(peer)
-        return outbox is not None and outbox.queue is not None
+        return outbox is not None and outbox.connected
 
     # -- Transport -----------------------------------------------------------------------------------------------------
 
@@ -86,7 +88,7 @@ class PeerConnections:
                 outbox = self._outboxes[message.to] = _Outbox()
                 self._nursery.start_soon(self._keep, message.to, outbox, name=f"connection to manager {message.to}")
             outbox.used_at = trio.current_time()
-            if outbox.queue is not None:
+            if len(outbox.queue) <= QUEUE_MAX:
                 outbox.queue.append(message)
                 outbox.waiting.set()
 
@@ -101,6 +103,7 @@ class PeerConnections:
                     if error.message != last_warning:
                         logger.warning("manager %s: %s", peer, error.message)
                     last_warning = error.message
+                outbox.queue.clear()
                 await trio.sleep(AGAIN_S)
         finally:
             del self._outboxes[peer]
@@ -110,12 +113,12 @@ class PeerConnections:
         connection = await self._directory.dial(peer)
         try:
             await connection.frames.send(self._directory.hello(peer))
-            outbox.queue, outbox.waiting = [], trio.Event()
-            self._directory.lost(peer)  # earlier messages were dropped
+            outbox.connected = True
+            self._directory.lost(peer)  # earlier messages may have been dropped
             with ungrouped():
                 await self._pass_on(outbox, connection.frames)
         finally:
-            outbox.queue = None
+            outbox.connected = False
             self._directory.lost(peer)
             await connection.frames.aclose()
 
@@ -125,7 +128,7 @@ class PeerConnections:
             nursery.start_soon(self._watch, frames)
             while True:
                 await outbox.waiting.wait()
-                messages, outbox.queue, outbox.waiting = outbox.queue or [], [], trio.Event()
+                messages, outbox.queue, outbox.waiting = outbox.queue, [], trio.Event()
                 if len(messages) > QUEUE_MAX:
                     raise PeerGone("it takes no more messages")
                 await frames.send(messages)
@@ -140,7 +143,7 @@ class PeerConnections:
 
     async def call(self, manager: PeerID, request: bytes) -> bytes:
         """See `engine.eventlog.replicated.Calls`."""
-        async with self._connecting:
+        async with self._connecting[manager]:
             calls = self._calls.get(manager)
             if calls is None or calls.ended:
                 calls = await self._connect(manager)
@@ -207,7 +210,7 @@ class _Calls:
         try:
             while isinstance(reply := await self._frames.receive(CALL_REPLY), Answer):
                 if reply.number in self._replies:
-                    self._replies[reply.number].send_nowait(reply.reply)
+                    self._replies.pop(reply.number).send_nowait(reply.reply)
             logger.warning("the leader refuses commands from this manager: %s", reply.words)
         except PeerGone as gone:
             logger.debug("calls to a manager: %s", gone.message)

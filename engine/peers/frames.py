@@ -9,7 +9,7 @@ small, and each wait has a deadline. Does not know how a response is decided.
 | `AskToJoin` | the same, on a connection that it has verified | `Joined` or `Refused` |
 | `RaftHello` | a manager | lists of Raft's messages, one way |
 | `CallsHello` | a manager | `Call` one way, `Answer` the other, in any order |
-| `SessionHello` | each node, to the leader | `Report` one way, `Orders` the other; `Refused` names the leader |
+| `SessionHello` | each node, to the leader | `Report` one way, `Orders` or `Heard` back; `Refused` names the leader |
 """
 
 from __future__ import annotations
@@ -30,6 +30,10 @@ FRAME_BYTES_MAX = 64 << 20
 WORKER_BYTES_MAX = 1 << 20
 HEARTBEAT_S = 5.0
 """The default time between two reports of a node."""
+OLD_HISTORY = (
+    "this node belongs to a history of the swarm that has ended: another manager went on alone. "
+    "Leave the swarm and join it again"
+)
 HEAD_BYTES = 4
 READ_BYTES = 64 << 10
 
@@ -43,12 +47,13 @@ class RootIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class AskToJoin(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """request: for a certificate, PEM."""
+    """request: for a certificate, PEM. cannot_listen: why the node's port is not free, which a manager needs."""
 
     token: str
     request: bytes
     addresses: NodeAddresses
     availability: Availability
+    cannot_listen: str = ""
 
     def __repr__(self) -> str:
         return "AskToJoin(***)"
@@ -78,12 +83,14 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class RaftHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """history: see `ClusterState.history`. address: at which the sender can be reached."""
+    """history: see `ClusterState.history`. address: at which the sender can be reached. managers: the addresses of
+    all members, for a receiver whose log does not have them yet."""
 
     sender: PeerID
     to: PeerID
     history: str
     address: str
+    managers: tuple[tuple[PeerID, str], ...] = ()
 
 
 class CallsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -105,7 +112,13 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class SessionHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The sender is identified by its certificate."""
+    """The sender is identified by its certificate. history: of its log, if it is a manager."""
+
+    history: str | None = None
+
+
+class Heard(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -119,13 +132,14 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The data for a node, sent after each change. certificate: the reply to the last request. manager: None for a
-    worker. period_s: between two reports."""
+    worker. period_s: between two reports. history: see `ClusterState.history`."""
 
     roots: tuple[str, ...]
     managers: tuple[str, ...]
     manager: ManagerKeys | None
     certificate: bytes = b""
     period_s: float = HEARTBEAT_S
+    history: str = ""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -145,7 +159,7 @@ JOIN_REPLY: msgspec.msgpack.Decoder[Joined | Refused] = msgspec.msgpack.Decoder(
 CALL: msgspec.msgpack.Decoder[Call] = msgspec.msgpack.Decoder(Call)
 CALL_REPLY: msgspec.msgpack.Decoder[Answer | Refused] = msgspec.msgpack.Decoder(Answer | Refused)
 REPORT: msgspec.msgpack.Decoder[Report] = msgspec.msgpack.Decoder(Report)
-ORDERS: msgspec.msgpack.Decoder[Orders | Refused] = msgspec.msgpack.Decoder(Orders | Refused)
+ORDERS: msgspec.msgpack.Decoder[Orders | Heard | Refused] = msgspec.msgpack.Decoder(Orders | Heard | Refused)
 RAFT_MESSAGES: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 
 T = TypeVar("T")

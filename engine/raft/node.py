@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import msgspec
 import trio
@@ -26,8 +26,20 @@ from engine.eventlog.log_file import LogFile
 from engine.eventlog.mapper import Stored
 from engine.raft.confchange import ChangeRefused
 from engine.raft.core import Raft
-from engine.raft.messages import NOBODY, AnyMessage, Append, Change, Configuration, Entry, InstallSnapshot, PeerID
-from engine.raft.ready import Options, ProposalDropped, ReadIndex, Ready
+from engine.raft.messages import (
+    NOBODY,
+    AnyMessage,
+    Append,
+    Change,
+    Configuration,
+    Entry,
+    InstallSnapshot,
+    PeerID,
+    Snapshot,
+)
+from engine.raft.progress import Sending
+from engine.raft.read_waits import ReadWaits
+from engine.raft.ready import Options, ProposalDropped, Ready
 from engine.raft.storage import ClusterRecorder, EventRow, decode_rows, encode_rows
 from engine.raft.transport import Transport
 
@@ -42,9 +54,7 @@ QUIET_TICKS = 5
 """After this many ticks without new entries, the commit index is written separately, because `replay` reads only up to
 it."""
 
-READ_TICKS = 5
-"""After this time, a read index is requested again, because the message or its leader was lost."""
-
+T = TypeVar("T")
 _LOGGER = logging.getLogger("ishmael.raft")
 
 
@@ -82,16 +92,6 @@ class _Proposal(msgspec.Struct, frozen=True):
     settle: Settle
 
 
-class _Reads:
-    """Callers that wait for the same read index."""
-
-    def __init__(self) -> None:
-        self.key = 0
-        self.ticks = 0
-        self.index: int | None = None
-        self.done = trio.Event()
-
-
 class Node:
     """Runs in a nursery (`run`); the transport calls `receive` and `lost`. recorder: opened, with or without a
     history."""
@@ -123,11 +123,18 @@ class Node:
         self._proposals: dict[int, _Proposal] = {}
         self._deciding_term = 0
         """The term in which this member may decide; 0 if it may not."""
-        self._asked: _Reads | None = None
-        self._gathering: _Reads | None = None
-        self._read_key = 0
+        self._reads = ReadWaits(self._ask_for_index, draw(1 << 48))
+        self._campaign_in = 0
+        """Ticks until an early election; 0 if none is planned."""
+        self._offer: InstallSnapshot | None = None
+        self._fetched: Sequence[SegmentEntry] = ()
+        self._installed = trio.Event()
+        self.offered = trio.Event()
+        """Set and replaced when a leader offers a snapshot."""
         self._damage: LogDamaged | None = None
         self._stopped = False
+        self.disk_trouble = ""
+        """Why this member cannot write; "" if it can."""
         self._status: tuple[object, ...] = ()
         self.changed = trio.Event()
         """Set and replaced whenever leader, term or membership may have changed."""
@@ -166,7 +173,7 @@ class Node:
         return None
 
     async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
-        assert not segments, "the managers of a cluster have not agreed on this segment"
+        assert not segments, "a manager seals its log without an event (snapshots.py)"
         done = trio.Event()
 
         def finish(error: PortError | None) -> None:
@@ -198,34 +205,11 @@ class Node:
     async def read_index(self) -> None:
         """Return when this member's state has everything that was committed anywhere at the time of the call. Waits for
         a leader; the caller sets the deadline."""
-        if self._gathering is None:
-            self._gathering = _Reads()
-        reads = self._gathering
-        self._ask_for_reads()
-        await reads.done.wait()
+        await self._reads.wait()
 
-    def _ask_for_reads(self) -> None:
-        """Send one request at a time, for all waiting callers."""
-        if self._asked is None and self._gathering is not None:
-            self._asked, self._gathering = self._gathering, None
-            self._ask_again()
-
-    def _ask_again(self) -> None:
-        assert self._asked is not None
-        self._read_key += 1
-        self._asked.key, self._asked.ticks = self._read_key, 0
-        self._raft.read_index(self._read_key)
+    def _ask_for_index(self, key: int) -> None:
+        self._raft.read_index(key)
         self._wake.set()
-
-    def _answer_reads(self, answers: Sequence[ReadIndex]) -> None:
-        asked = self._asked
-        if asked is None:
-            return
-        asked.index = next((one.index for one in answers if one.key == asked.key), asked.index)
-        if asked.index is not None and asked.index <= self._raft.log.applied:
-            asked.done.set()
-            self._asked = None
-            self._ask_for_reads()
 
     async def change(self, *changes: Change) -> None:
         """Change the membership, on the leader. Return when the change is in effect here. One voter at a time.
@@ -254,19 +238,53 @@ class Node:
         others = [peer for peer in raft.configuration.voters if peer != self.id]
         if not raft.leads or not others:
             return not raft.leads
-        raft.transfer_leadership(max(others, key=lambda peer: raft.progress[peer].match))
+        connected = [peer for peer in others if raft.progress[peer].sending is Sending.REPLICATE]
+        raft.transfer_leadership(max(connected or others, key=lambda peer: raft.progress[peer].match))
         self._wake.set()
         with trio.move_on_after(self._options.election_ticks * TICK_S):
             while raft.leads or raft.leader == NOBODY:
                 await self.changed.wait()
         return not raft.leads
 
+    # -- for snapshots.py ----------------------------------------------------------------------------------------------
+
+    def compact(self, snapshot: Snapshot) -> None:
+        """Forget the entries up to a snapshot that is on disk. A follower that needs them is offered the snapshot."""
+        self._raft.log.snapshot = snapshot
+        self._raft.log.compact(snapshot.index)
+
+    def open_offer(self) -> InstallSnapshot | None:
+        """Return the leader's snapshot whose segments this member must fetch. An offer that needs none is answered."""
+        offer, log = self._offer, self._raft.log
+        if offer is not None:
+            index = offer.snapshot.index
+            if offer.term < self.term or index <= log.committed or log.term(index) == offer.snapshot.term:
+                self._offer = None
+                self._step(offer)
+        return self._offer
+
+    async def install(self, offer: InstallSnapshot, segments: Sequence[SegmentEntry]) -> bool:
+        """Accept an offer whose segments are on disk. Return True when it is applied, and False if it is outdated."""
+        self._fetched, self._installed = segments, trio.Event()
+        self._step(offer)
+        if self._raft.log.snapshot is not offer.snapshot:
+            return False
+        await self._installed.wait()
+        return True
+
     # -- from the transport --------------------------------------------------------------------------------------------
 
     def receive(self, message: AnyMessage) -> None:
-        """Process a message of a member. Snapshots are ignored: slow members receive old entries."""
-        if isinstance(message, InstallSnapshot) or (isinstance(message, Append) and not self._agrees(message)):
-            return
+        """Process a message of a member. The core gets a snapshot only when its segments are here."""
+        if isinstance(message, InstallSnapshot):
+            if self._offer is None or message.term >= self._offer.term:
+                self._offer = message
+                self.offered.set()
+                self.offered = trio.Event()
+        elif not isinstance(message, Append) or self._agrees(message):
+            self._step(message)
+
+    def _step(self, message: AnyMessage) -> None:
         self._raft.step(message)
         self._wake.set()
 
@@ -274,6 +292,16 @@ class Node:
         """Messages to or from a member may be lost."""
         self._raft.report_unreachable(peer)
         self._raft.report_snapshot(peer, installed=False)
+
+    def hung_up(self, peer: PeerID) -> None:
+        """A member has closed its connection. If it leads, it has probably died, so the voters do not wait for their
+        timeouts. They campaign in the order of their numbers, which avoids a split vote. If the leader lives, the
+        pre-vote fails and nothing changes."""
+        self.lost(peer)
+        if peer == self.leader and self._options.pre_vote:
+            self._raft.forget_leader()
+            self._campaign_in = 1 + 2 * sum(1 for voter in self.configuration.voters if peer != voter < self.id)
+            self._wake.set()
 
     def _agrees(self, message: Append) -> bool:
         """Return whether the events before a leader's entries are the same here. If not, one of the logs is damaged;
@@ -315,6 +343,9 @@ class Node:
 
     def _stop(self) -> None:
         self._stopped = True
+        self._give_up_proposals()
+
+    def _give_up_proposals(self) -> None:
         proposals, self._proposals = self._proposals, {}
         for proposal in proposals.values():
             proposal.settle(OutcomeUnknown())
@@ -324,10 +355,11 @@ class Node:
             await trio.sleep(TICK_S)
             self._raft.tick()
             self._quiet_ticks += 1
-            if self._asked is not None and self._asked.index is None:
-                self._asked.ticks += 1
-                if self._asked.ticks >= READ_TICKS:
-                    self._ask_again()
+            self._reads.tick()
+            if self._campaign_in == 1 and self.leader == NOBODY:
+                self._raft.campaign()
+            self._campaign_in = max(self._campaign_in - 1, 0)
+            self._note_status()  # also while the other task waits for the disk
             self._wake.set()
 
     async def _do(self, ready: Ready) -> None:
@@ -338,6 +370,8 @@ class Node:
         self._hard_state = ready.hard_state or self._hard_state
         if ready.entries or ready.committed:
             self._quiet_ticks = 0
+        if ready.snapshot is not None:
+            await self._install(ready.snapshot)
         if ready.must_sync:
             await self._write(ready.entries)
         if ready.messages_after:
@@ -345,12 +379,26 @@ class Node:
         for entry in ready.committed:
             self._apply(entry)
         self._raft.advance(ready)
+        if ready.snapshot is not None:
+            self._installed.set()
         changes = [entry.index for entry in ready.committed if entry.changes]
         if changes:
             await self._settle_changes(changes)
         self._raft.log.trim(MEMORY_BYTES)
-        self._answer_reads(ready.reads)
+        self._reads.answer(ready.reads, self._raft.log.applied)
         self._note_status()
+
+    async def _install(self, snapshot: Snapshot) -> None:
+        """Apply the events of the fetched segments like any others, so that subscribers miss none."""
+        recorder = self._recorder
+        self._give_up_proposals()  # the snapshot may contain them or not
+        install = partial(recorder.install, snapshot=snapshot, hard_state=self._hard_state)
+        await self._persist(install, self._fetched, recorder.tail.position - recorder.archive.floor)
+        runs = recorder.unshown_sealed()
+        while (run := await trio.to_thread.run_sync(lambda: next(runs, None))) is not None:
+            rows, position, seal = run
+            self._state.follow(rows, partial(recorder.show_sealed, position, seal))
+        recorder.show(snapshot.index)
 
     async def _settle_changes(self, indexes: Sequence[int]) -> None:
         if self.id in self._raft.configuration.voters:
@@ -369,19 +417,23 @@ class Node:
         )
 
     async def _write(self, entries: Sequence[Entry]) -> None:
-        write, last_warning = partial(self._recorder.write, hard_state=self._hard_state), ""
         self._written_commit = self._hard_state.commit
         events = sum(len(entry.data) for entry in entries) // EVENT_BYTES
+        await self._persist(partial(self._recorder.write, hard_state=self._hard_state), entries, events)
+
+    async def _persist(self, write: Callable[[T], None], group: T, events: int) -> None:
+        """Repeat a write until the disk takes it."""
         while True:
             try:
-                await self._file.write(write, entries, events)
+                await self._file.write(write, group, events)
+                self.disk_trouble = ""
                 break
             except LogDamaged:
                 raise
             except PortError as error:
-                if str(error) != last_warning:
+                if str(error) != self.disk_trouble:
                     _LOGGER.warning("this manager takes no part until its disk does: %s", error)
-                last_warning = str(error)
+                self.disk_trouble = str(error)
             await trio.sleep(TICK_S * self._options.election_ticks)
         if self._file.wants_rewind:
             await self._file.restart_wal()
@@ -412,6 +464,9 @@ class Node:
             self._deciding_term = term
         status = (raft.leader, raft.term, term, raft.configuration)
         if status != self._status:
+            if raft.leader or self._status[1:2] != (raft.term,):
+                self._campaign_in = 0  # another member was faster
+                self._reads.repeat()
             self._status = status
             self.changed.set()
             self.changed = trio.Event()

@@ -1,37 +1,43 @@
 """The log of a cluster on a manager's disk: Raft's entries are groups of events in the log's own tables.
 
-Owns: the tables `entries` and `raft_state` beside the events, which rows are committed, and deleting rows that another
+Owns: the tables `entries`, `raft_state` and `raft_snapshot`, which rows are committed, and deleting rows that another
 leader replaced. Each `Ready` that needs the disk has one transaction and one fsync; a commit alone writes nothing. Does
 not know: the leader, and the meaning of events.
 
 Rows are written to `stored_events` when their entry is appended. `position` is the last committed one, and readers do
 not see later ones; `tail` is the last appended one. An entry's data is msgpack of its rows, (stream, version, name,
-data) each. It is rebuilt from them, including those in the archive, when a follower needs an old entry.
+data) each. It is rebuilt from them when a follower needs an old entry. The snapshot is the end of the archive: entries
+before it are deleted, and its data is the position and the seal there.
 """
 
 from __future__ import annotations
 
 import contextlib
 import sqlite3
-from bisect import bisect_right
-from collections.abc import Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
 from engine.errors import LogDamaged, PortError
 from engine.eventlog import chain
-from engine.eventlog.archive.segment import Row
+from engine.eventlog.archive import store
+from engine.eventlog.archive.segment import Row, SegmentError
+from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.recorder import LogRecorder
 from engine.eventlog.sqlite import translated
 from engine.raft.confchange import changed
 from engine.raft.log import Log, Run
-from engine.raft.messages import NOBODY, Change, ChangeKind, Configuration, Entry, HardState, PeerID
+from engine.raft.messages import NOBODY, Change, ChangeKind, Configuration, Entry, HardState, PeerID, Snapshot
 
 EventRow = tuple[str, int, str, bytes]
 """Stream, version, name, data."""
 
 MANY_ENTRIES = 1024
 """The maximal number of entries that are read at once for a follower."""
+
+RUN_EVENTS = 256
+"""About this many events of a snapshot are applied without a pause."""
 
 _ROWS = msgspec.msgpack.Decoder(list[EventRow])
 _CHANGES = msgspec.msgpack.Decoder(tuple[Change, ...])
@@ -46,6 +52,7 @@ _CREATE_STATE = (
     "CREATE TABLE IF NOT EXISTS raft_state"
     " (one INTEGER PRIMARY KEY CHECK (one = 1), term INTEGER, vote INTEGER, committed INTEGER)"
 )
+_CREATE_SNAPSHOT = "CREATE TABLE IF NOT EXISTS raft_snapshot (one INTEGER PRIMARY KEY CHECK (one = 1), snapshot BLOB)"
 _SAVE_STATE = (
     "INSERT INTO raft_state VALUES (1, ?, ?, ?) ON CONFLICT (one) DO UPDATE"
     " SET term=excluded.term, vote=excluded.vote, committed=MAX(committed, excluded.committed)"
@@ -61,6 +68,11 @@ def encode_rows(rows: Sequence[EventRow]) -> bytes:
 
 def decode_rows(data: bytes) -> list[EventRow]:
     return _ROWS.decode(data) if data else []
+
+
+def sealed_head(snapshot: Snapshot) -> tuple[int, bytes]:
+    """Return the position and the seal at the end of a snapshot."""
+    return int.from_bytes(snapshot.data[:8], "big"), snapshot.data[8:]
 
 
 class _End(msgspec.Struct, frozen=True):
@@ -79,13 +91,16 @@ class ClusterRecorder(LogRecorder):
     """The end of the appended entries."""
 
     def construct_create_table_statements(self) -> list[str]:
-        return [*super().construct_create_table_statements(), _CREATE_ENTRIES, _CREATE_CHANGES, _CREATE_STATE]
+        own = (_CREATE_ENTRIES, _CREATE_CHANGES, _CREATE_STATE, _CREATE_SNAPSHOT)
+        return [*super().construct_create_table_statements(), *own]
 
     # -- opening -------------------------------------------------------------------------------------------------------
 
     def _load_head(self) -> None:
         super()._load_head()
         self.hard_state = self._load_state()
+        saved = self._rows("SELECT snapshot FROM raft_snapshot")
+        self.snapshot = msgspec.msgpack.decode(saved[0][0], type=Snapshot) if saved else Snapshot(0, 0, Configuration())
         last = self._ask("SELECT MAX(entry) FROM entries")[0] or 0
         self.tail = self._end_of(last)
         self._shown = self._end_of(self.hard_state.commit)
@@ -123,12 +138,11 @@ class ClusterRecorder(LogRecorder):
         self.write((Entry(1, 1, b"", (change,)),), HardState(1, NOBODY, 1))
         self.show(1)
 
-    def configuration(self) -> Configuration:
-        """Return the members as of the last committed entry."""
-        rows = self._rows(
-            "SELECT changes FROM entries WHERE changes IS NOT NULL AND entry<=? ORDER BY entry", self._shown.entry
-        )
-        configuration = Configuration()
+    def configuration(self, entry: int = 0) -> Configuration:
+        """Return the members as of an entry; by default the last committed one."""
+        statement = "SELECT changes FROM entries WHERE changes IS NOT NULL AND entry>? AND entry<=? ORDER BY entry"
+        rows = self._rows(statement, self.snapshot.index, entry or self._shown.entry)
+        configuration = self.snapshot.configuration
         for (changes,) in rows:
             configuration = changed(configuration, _CHANGES.decode(changes))
         return configuration
@@ -137,18 +151,26 @@ class ClusterRecorder(LogRecorder):
         """Return the log for the core: all terms, and only the data of uncommitted entries."""
         shown, last = self._shown.entry, self.tail.entry
         runs: list[Run] = []
-        first = 1
+        first = self.snapshot.index + 1
         while first <= shown:
             term = self._term_of(first)
             runs.append((first, term))
             first = bisect_right(range(shown + 1), term, lo=first, key=self._term_of)
         entries = self.entries(shown + 1, last, 0) if shown < last else ()
-        log = Log(0, 0, entries, runs=runs, past=self.entries, last=shown)
+        log = Log(self.snapshot.index, self.snapshot.term, entries, runs=runs, past=self.entries, last=shown)
+        log.snapshot = self.snapshot if self.snapshot.index else None
         log.committed = log.applying = log.applied = shown
         return log
 
     def _term_of(self, entry: int) -> int:
         return self._ask("SELECT term FROM entries WHERE entry=?", entry)[0]
+
+    def _position_of(self, entry: int) -> int:
+        return self._ask("SELECT last FROM entries WHERE entry=?", entry)[0]
+
+    def _entry_of(self, position: int) -> int:
+        """Return the committed entry that has a position after the snapshot."""
+        return bisect_left(range(self.shown + 1), position, lo=self.snapshot.index, key=self._position_of)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -217,10 +239,76 @@ class ClusterRecorder(LogRecorder):
     def confirm(self, position: int) -> None:
         """Write the commit index. Otherwise the next start could find projections ahead of the log."""
         shown = self._shown
-        assert shown.position >= position
+        assert self.position >= position
         with translated("checkpoint the log"), contextlib.closing(sqlite3.connect(self._path, timeout=5)) as other:
             with other:
                 other.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (shown.entry,))
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def sealable(self, kept_entries: int) -> int:
+        """Return the last position that may be sealed. The last commit stays, because each start checks it."""
+        return self._position_of(max(min(self.shown - kept_entries, self._entry_of(self.position) - 1), 0))
+
+    def compact(self, segment: SegmentEntry) -> Snapshot:
+        """Add the next segment of committed events, and return the snapshot at its end. Raises PortError."""
+        entry = self._entry_of(segment.last)
+        head = segment.last.to_bytes(8, "big") + segment.seal
+        snapshot = Snapshot(entry, self._term_of(entry), self.configuration(entry), head)
+        with self._transaction("seal history") as cursor:
+            self._save_snapshot(cursor, snapshot, (segment,))
+            cursor.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (self.shown,))
+        self.archive.use((*self.archive.segments, segment))
+        self.snapshot = snapshot
+        return snapshot
+
+    def delete_sealed_rows(self) -> bool:
+        """Also deletes the entries before the snapshot, which the core must have forgotten."""
+        if super().delete_sealed_rows():
+            return True
+        with self._transaction("delete sealed rows") as cursor:
+            cursor.execute("DELETE FROM entries WHERE entry<?", (self.snapshot.index,))
+        return False
+
+    def install(self, segments: Sequence[SegmentEntry], snapshot: Snapshot, hard_state: HardState) -> None:
+        """Replace all entries with a leader's snapshot, in one transaction. segments: from the end of the archive to
+        that of the snapshot. Readers see the new events after `show_sealed`. Raises PortError; then call it again."""
+        end = _End(snapshot.index, snapshot.term, *sealed_head(snapshot))
+        if self.archive.floor < end.position:
+            self.archive.use((*self.archive.segments, *segments))  # first, so that readers never miss the rows
+        with self._transaction("install a snapshot") as cursor:
+            cursor.execute("DELETE FROM stored_events")
+            cursor.execute("DELETE FROM chain")
+            cursor.execute("DELETE FROM entries")
+            cursor.execute("INSERT INTO entries VALUES (?,?,?,NULL)", (end.entry, end.term, end.position))
+            self._save_snapshot(cursor, snapshot, segments)
+            cursor.execute(_SAVE_STATE, (hard_state.term, hard_state.vote, end.entry))
+        self.snapshot, self.tail, self._unshown = snapshot, end, {end.entry: end}
+
+    @staticmethod
+    def _save_snapshot(cursor: sqlite3.Cursor, snapshot: Snapshot, segments: Sequence[SegmentEntry]) -> None:
+        cursor.executemany(store.INSERT, [segment.row() for segment in segments])
+        cursor.execute("INSERT OR REPLACE INTO raft_snapshot VALUES (1, ?)", (msgspec.msgpack.encode(snapshot),))
+
+    def unshown_sealed(self) -> Iterator[tuple[list[EventRow], int, bytes]]:
+        """Yield the installed events that readers do not see yet, in runs of whole commits, each with the position and
+        the seal at its end. Blocking. Raises LogDamaged."""
+        after, seal, floor = self.position, self.seal, self.archive.floor
+        rows: list[EventRow] = []
+        try:
+            commits = (one for file, place in self.archive.places(after + 1, floor) for one in file.commits(place))
+            for commit in (one for one in commits if one.first > after):
+                rows += [row[1:] for row in commit.rows]
+                seal = chain.seal(seal, commit.first, commit.last, commit.leaves)
+                if len(rows) >= RUN_EVENTS or commit.last == floor:
+                    yield rows, commit.last, seal
+                    rows = []
+        except SegmentError as error:
+            raise LogDamaged("install a snapshot", f"the log is damaged: {error}") from error
+
+    def show_sealed(self, position: int, seal: bytes) -> None:
+        """Make one run of `unshown_sealed` visible. After the last one, `show` the snapshot's entry."""
+        self.position, self.seal = position, seal
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -228,7 +316,7 @@ class ClusterRecorder(LogRecorder):
         """Return entries first..last as they were appended; fewer if they have more than `bytes_max` bytes, but at
         least one. 0: no limit. Blocking."""
         found: list[Entry] = []
-        size, position = 0, self._ask("SELECT last FROM entries WHERE entry=?", first - 1)[0]
+        size, position = 0, self._position_of(first - 1)
         rows = self._rows(_SELECT_ENTRIES, first, last, MANY_ENTRIES if bytes_max else -1)
         for entry, term, end, changes in rows:
             events = [
@@ -252,6 +340,8 @@ class ClusterRecorder(LogRecorder):
 
     def seal_of(self, entry: int, term: int) -> bytes:
         """Return the seal of all events up to an entry of a term; empty if another entry, or none, is on disk."""
+        if entry < self.snapshot.index:
+            return b""
         if entry == self._shown.entry:
             end = self._shown
         elif entry > self._shown.entry:
@@ -268,5 +358,7 @@ class ClusterRecorder(LogRecorder):
 
     def last_version(self, stream: str) -> int:
         floor = self.archive.floor
+        if self.position < floor:  # a snapshot is being applied
+            return max((row[2] for row in self.archive.rows_of(stream, 0, self.position)), default=0)
         newest = self._looked_up(_SELECT_VERSION, stream, floor, self.position)[0][0]
         return int(newest) if newest is not None else self.archive.last_version(stream)

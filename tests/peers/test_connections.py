@@ -101,8 +101,8 @@ def heartbeat(term: int) -> Heartbeat:
     return Heartbeat(term=term, sender=PeerID(1), to=OTHER, commit=0)
 
 
-async def test_messages_arrive_in_order_and_those_of_no_connection_are_dropped() -> None:
-    """Raft repeats messages that are still valid when it learns that some may be lost."""
+async def test_messages_arrive_in_order_and_the_first_one_waits_for_its_connection() -> None:
+    """The first message between two followers is a vote request. Without it, an election takes another second."""
     async with connected() as (connections, directory, other, _):
         connections.send([heartbeat(1)])
         with trio.fail_after(10):
@@ -112,10 +112,10 @@ async def test_messages_arrive_in_order_and_those_of_no_connection_are_dropped()
         connections.send([heartbeat(2), heartbeat(3)])
         connections.send([heartbeat(4)])
         with trio.fail_after(10):
-            while len(other.heard) < 3:
+            while len(other.heard) < 4:
                 other.hears = trio.Event()
                 await other.hears.wait()
-        assert other.heard == [2, 3, 4]
+        assert other.heard == [1, 2, 3, 4]
 
 
 async def test_calls_do_not_wait_for_each_other() -> None:

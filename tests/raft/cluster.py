@@ -29,6 +29,7 @@ from engine.eventlog.application import LogOptions
 from engine.eventlog.replicated import ENTRY_BYTES, ClusterLog, Member
 from engine.raft.messages import AnyMessage, PeerID
 from engine.raft.node import NotLeading
+from engine.raft.snapshots import Compaction
 from tests.simulation.simulation import determined
 from tests.support.counter import CAUSE, COUNTER, Add, SteppingClock, Totals
 
@@ -89,6 +90,7 @@ class Network:
         """Whether messages and commands are processed while a manager writes."""
         self.up: dict[PeerID, Manager] = {}
         self.cut: frozenset[PeerID] = frozenset()
+        self.compaction: dict[int, Compaction] = {}
         self.lives = 0
         self._folders: dict[PeerID, Path] = {}
         self._last: dict[tuple[PeerID, PeerID], float] = {}
@@ -131,7 +133,14 @@ class Network:
         wire, totals = Wire(self, me), Totals()
         log = ClusterLog(
             folder,
-            Member(id=me, transport=wire, calls=wire, draw=self.random.randrange, found=found),
+            Member(
+                id=me,
+                transport=wire,
+                calls=wire,
+                draw=self.random.randrange,
+                found=found,
+                compaction=lambda: self.compaction.get(me, Compaction()),
+            ),
             deciders=[COUNTER],
             clock=SteppingClock(1_700_000_000_000_000_000 + self.random.randrange(10**12)),
             projections=[totals],
@@ -248,6 +257,8 @@ class Simulation:
             draw = net.random
             size = draw.choice((1, 3, 3, 3, 5))
             net.slow_disks = draw.random() < 0.5
+            for member in range(1, size + 1):
+                net.compaction[member] = Compaction(segment_events=draw.randrange(16, 24), kept_entries=0)
             await net.found(size)
             net.faults = True
             clients = Clients(net)

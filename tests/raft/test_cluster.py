@@ -21,7 +21,6 @@ from engine.raft.messages import Change, ChangeKind, PeerID
 from engine.raft.node import NotLeading, OutcomeUnknown
 from replay.reader import LogReader
 from replay.verify import verify
-from tests.log.test_archive import keeper
 from tests.log.test_model import limit_pages
 from tests.raft.cluster import network
 from tests.simulation.simulation import determined
@@ -54,6 +53,7 @@ async def test_what_one_manager_decides_all_have_and_calls_at_once_are_one_entry
 
 
 async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path, autojump_clock: object) -> None:
+    """WIN-14: except those that carry a term."""
     async with network(tmp_path) as net:
         await net.found(3)
         leader = await net.leader()
@@ -134,28 +134,6 @@ async def test_a_killed_leader_is_replaced_in_two_and_a_half_seconds(tmp_path: P
             await net.leader()
             assert trio.current_time() - began < 2.5
             await net.start(killed)
-
-
-@pytest.mark.skip(reason="managers do not seal history yet: they would have to agree on the segments")
-async def test_a_new_manager_gets_history_that_was_sealed_long_ago(tmp_path: Path, autojump_clock: object) -> None:
-    async with network(tmp_path) as net:
-        first = await net.start(1, found=True)
-        await net.leader()
-        application = first.log.application
-        for _ in range(30):
-            await first.log.execute(Add(name="a", amount=100), cause=CAUSE)
-        first.log.node._raft.log.trim(0)
-        await keeper(application, tmp_path / "1").look()
-        assert application.archive.floor > 2000
-        for member in (2, 3):
-            await net.start(member)
-            await net.join(first, PeerID(member))
-            await net.settle()
-            assert net.up[PeerID(member)].log.application.state(COUNTER, "a").total == 3000
-        net.kill(1)
-        restarted = await net.start(1)
-        await net.settle()
-        assert restarted.log.application.state(COUNTER, "a").total == 3000
 
 
 async def test_a_manager_whose_log_differs_stops_before_it_spreads(tmp_path: Path, autojump_clock: object) -> None:

@@ -99,8 +99,9 @@ class Availability(enum.Enum):
 
 
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a cluster; the defaults are those of a new cluster. Times in ns. The Raft settings are stored and
-    shown but have no effect: a tick of this engine always takes a tenth of a second."""
+    """The settings of a cluster; the defaults are those of a new cluster. Times in ns. snapshot_interval: the events
+    in one sealed segment. slow_follower_entries: the newest entries that stay unsealed. The other Raft settings are
+    only stored and shown: all segments are kept, and an election takes ten ticks of a tenth of a second."""
 
     labels: Mapping[str, str] = {}
     task_history_limit: int = 5

@@ -15,7 +15,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
-from engine.api.routes.swarm import swarm_of, version_of
+from engine.api.routes.swarm import current, version_of
 from engine.api.shapes import nodes as shapes
 from engine.api.shapes.swarm import matches_labels
 
@@ -56,13 +56,6 @@ def blueprint(context: ApiContext) -> Blueprint:
         return empty(200)
 
     return routes
-
-
-async def current(context: ApiContext) -> SwarmManager:
-    """Return this node's manager, with up-to-date read models. Raises Rejected if this node is not a manager."""
-    manager = swarm_of(context).manager
-    await manager.refresh()
-    return manager
 
 
 def shown(manager: SwarmManager, state: NodeState) -> dict[str, Any]:

@@ -21,8 +21,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
-from engine.api.routes.nodes import current
-from engine.api.routes.swarm import swarm_of, version_of
+from engine.api.routes.swarm import current, swarm_of, version_of
 from engine.api.shapes import secrets as shapes
 from engine.api.shapes.swarm import matches_labels
 from engine.projections.cluster import ClusterViews, Named

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 
-from quart import Blueprint, Response
+from quart import Blueprint, Response, after_this_request
+from quart.typing import ResponseTypes
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.api.context import ApiContext, Swarm
+from engine.api.context import ApiContext, Swarm, SwarmManager
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
@@ -15,6 +16,8 @@ from engine.api.params import Query, cause_of
 from engine.api.shapes import swarm as shapes
 from engine.planning.swarm import Rotations
 
+STALE = '110 - "no majority of managers has confirmed this state"'
+"""The header `Warning` of such a response (RFC 7234, 5.5.1)."""
 _TRUE, _FALSE = frozenset("1 t T TRUE true True".split()), frozenset("0 f F FALSE false False".split())
 
 
@@ -23,8 +26,7 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/swarm")
     async def inspect() -> Response:
-        manager = swarm_of(context).manager
-        await manager.refresh()
+        manager = await current(context)
         state = manager.cluster
         assert state.worker_token is not None
         assert state.manager_token is not None
@@ -61,13 +63,12 @@ def blueprint(context: ApiContext) -> Blueprint:
         )
         version = version_of(query, "swarm")
         spec = shapes.cluster_spec(body, shapes.UNSAID)
-        await swarm_of(context).manager.settings.update(version, spec, body.signing_root, rotations, cause_of(request))
+        await (await current(context)).settings.update(version, spec, body.signing_root, rotations, cause_of(request))
         return empty(200)
 
     @routes.get("/swarm/unlockkey")
     async def unlock_key() -> Response:
-        manager = swarm_of(context).manager
-        await manager.refresh()
+        manager = await current(context)
         return json_response({"UnlockKey": manager.settings.unlock_key()})
 
     @routes.post("/swarm/unlock")
@@ -84,6 +85,20 @@ def swarm_of(context: ApiContext) -> Swarm:
     if context.swarm is None:
         raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it takes no part in a swarm")
     return context.swarm
+
+
+async def current(context: ApiContext) -> SwarmManager:
+    """Return this node's manager, with up-to-date read models; without a majority, the response says that they may be
+    old. Raises Rejected if this node is not a manager."""
+    manager = swarm_of(context).manager
+    if not await manager.refresh():
+        after_this_request(_mark_stale)
+    return manager
+
+
+async def _mark_stale(response: ResponseTypes) -> ResponseTypes:
+    response.headers["Warning"] = STALE
+    return response
 
 
 def version_of(query: Query, kind: str) -> int:

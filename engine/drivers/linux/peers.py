@@ -17,6 +17,9 @@ from engine.bulkhead import Bulkhead
 from engine.drivers.ports.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
 from engine.errors import Fault, PortError
 
+UNTIMELY = (9, 10)
+"""OpenSSL's codes for a certificate that is not valid yet, or no longer."""
+CLOCKS = ". Check that the clocks of both nodes are right"
 PROBE_S = 15
 """The kernel probes an idle connection this often, so that one which only receives also notices a lost machine."""
 
@@ -68,7 +71,9 @@ class Handshakes:
         except BaseException as error:
             await trio.aclose_forcefully(stream)
             if isinstance(error, trio.BrokenResourceError | OSError):
-                raise PeerGone(f"no secure connection: {error.__cause__ or error}") from error
+                cause = error.__cause__ or error
+                hint = CLOCKS if getattr(cause, "verify_code", 0) in UNTIMELY else ""
+                raise PeerGone(f"no secure connection: {cause}{hint}") from error
             raise
 
 

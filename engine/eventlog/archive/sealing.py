@@ -37,12 +37,12 @@ def seal_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> Segm
     """Write the next segment of about this many events. It has only whole commits, and never the newest one. Returns
     None if there are not enough events. Raises SegmentError if the rows are not what the chain recorded, OSError,
     sqlite3.Error."""
-    with _opened(log) as connection:
+    with opened(log) as connection:
         archive = _archive(log, connection)
-        commits = list(_commits(connection, archive.floor, events))
+        commits = list(next_commits(connection, archive.floor, events))
     if not commits:
         return None
-    segment = _write(archive, commits, archive.seal, Level.EVERYTHING)
+    segment = write_segment(archive, commits, archive.seal, Level.EVERYTHING)
     with contextlib.suppress(OSError):
         living = states.living_at(archive, deciders, archive.floor)
         living.fold(row for commit in commits for row in commit.rows)
@@ -53,7 +53,7 @@ def seal_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> Segm
 def restate(log: Path, deciders: Deciders = ALL_DECIDERS) -> list[SegmentEntry]:
     """Write the state snapshots of segments again with the current code. Returns these segments. Raises LogError,
     OSError."""
-    with _opened(log) as connection:
+    with opened(log) as connection:
         archive = _archive(log, connection)
     superfluous = frozenset(states.superfluous(archive.segments))
     living = states.Living(deciders)
@@ -68,20 +68,20 @@ def restate(log: Path, deciders: Deciders = ALL_DECIDERS) -> list[SegmentEntry]:
 def thin(log: Path, first: int, level: Level, deciders: Deciders = ALL_DECIDERS) -> SegmentEntry:
     """Write the segment with this first position again, without the events that a level removes. Raises as
     `seal_next`."""
-    with _opened(log) as connection:
+    with opened(log) as connection:
         archive = _archive(log, connection)
     segment = next(segment for segment in archive.segments if segment.first == first)
     file = archive.file(segment)
     commits = [commit for place in file.index.blocks for commit in file.commits(place)]
     rows = [row for commit in commits for row in commit.rows]
     left = without(commits, forgettable(rows, deciders, level))
-    made = _write(archive, left, file.index.blocks[0].seal, level)
+    made = write_segment(archive, left, file.index.blocks[0].seal, level)
     if made.seal != segment.seal:
         raise SegmentError(f"{file.path} is not what was sealed: it is left as it is")
     return msgspec.structs.replace(made, states=segment.states)
 
 
-def _write(archive: Archive, commits: Iterable[Commit], seal: bytes, level: Level) -> SegmentEntry:
+def write_segment(archive: Archive, commits: Iterable[Commit], seal: bytes, level: Level) -> SegmentEntry:
     """Write the file and make it and its folder durable."""
     data, index = encode(commits, seal)
     segment = SegmentEntry(
@@ -110,7 +110,7 @@ def _write(archive: Archive, commits: Iterable[Commit], seal: bytes, level: Leve
     return segment
 
 
-def _commits(connection: sqlite3.Connection, floor: int, events: int) -> Iterator[Commit]:
+def next_commits(connection: sqlite3.Connection, floor: int, events: int) -> Iterator[Commit]:
     """Return commits after the archive's end with at least this many events in all; none if there are fewer. Each
     commit is compared with its leaves, because damaged rows must not be sealed."""
     newest = connection.execute("SELECT MAX(first) FROM chain").fetchone()[0] or 0
@@ -141,7 +141,7 @@ def _archive(log: Path, connection: sqlite3.Connection) -> Archive:
 
 
 @contextlib.contextmanager
-def _opened(log: Path) -> Iterator[sqlite3.Connection]:
+def opened(log: Path) -> Iterator[sqlite3.Connection]:
     connection = sqlite3.connect(f"file:{quote(str(log))}?mode=ro", uri=True)
     try:
         connection.execute("BEGIN")

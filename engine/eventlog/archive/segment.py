@@ -134,10 +134,12 @@ def encode(commits: Iterable[Commit], seal: bytes) -> tuple[bytes, Index]:
 
 
 class SegmentFile:
-    """A segment opened for reading. Blocking; thread-safe. Raises SegmentError for damage."""
+    """A segment opened for reading. Blocking; thread-safe. Raises SegmentError for damage. bytes_max: of one
+    decompressed block, for a file from another machine; 0 for no limit."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, bytes_max: int = 0) -> None:
         self.path = path
+        self._bytes_max = bytes_max
         try:
             with path.open("rb") as file:
                 file.seek(-_TRAILER.size, 2)
@@ -145,7 +147,7 @@ class SegmentFile:
                 if magic != MAGIC:
                     raise SegmentError(f"{path} does not end as a segment")
                 file.seek(offset)
-                self.index = msgspec.msgpack.decode(_decompressed(file.read(length), path), type=Index)
+                self.index = msgspec.msgpack.decode(_decompressed(file.read(length), path, bytes_max), type=Index)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise SegmentError(f"{path} can not be read: {error}") from error
 
@@ -182,7 +184,7 @@ class SegmentFile:
         try:
             with self.path.open("rb") as file:
                 file.seek(place.offset)
-                data = _decompressed(file.read(place.length), self.path)
+                data = _decompressed(file.read(place.length), self.path, self._bytes_max)
             yield msgspec.msgpack.decode(data, type=kind)
         except (OSError, ValueError, IndexError, struct.error, msgspec.MsgspecError) as error:
             raise SegmentError(f"{self.path}: positions {place.first} to {place.last}: {error}") from error
@@ -363,10 +365,12 @@ def _compressed(data: bytes) -> bytes:
     return zstandard.ZstdCompressor(level=LEVEL, write_checksum=True).compress(data)
 
 
-def _decompressed(data: bytes, path: Path) -> bytes:
+def _decompressed(data: bytes, path: Path, bytes_max: int = 0) -> bytes:
     import zstandard
 
     try:
+        if 0 < bytes_max < zstandard.frame_content_size(data):
+            raise SegmentError(f"{path}: a block has more than {bytes_max} bytes")
         return zstandard.ZstdDecompressor().decompress(data)
     except zstandard.ZstdError as error:
         raise SegmentError(f"{path}: {error}") from error

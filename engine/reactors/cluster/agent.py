@@ -6,7 +6,6 @@ Owns finding the leader, heartbeats, and requesting a new certificate in time. D
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
@@ -14,16 +13,31 @@ from itertools import count
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.catalog import MEMBERSHIP
+from engine.aggregates.membership import SELF
 from engine.aggregates.values.cluster import NodeDescription
 from engine.errors import PortError, ungrouped
 from engine.peers import certificates
-from engine.peers.frames import HEARTBEAT_S, ORDERS, Frames, Orders, PeerGone, Refused, Report, SessionHello
+from engine.peers.frames import (
+    HEARTBEAT_S,
+    OLD_HISTORY,
+    ORDERS,
+    Frames,
+    Heard,
+    Orders,
+    PeerGone,
+    Refused,
+    Report,
+    SessionHello,
+)
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.identity import NodeIdentity
 
 AGAIN_MS = 1000
 """A node connects to a new leader after a random time below this."""
 BYE_S = 0.5
+REPLY_S = 2.0
+"""A leader that takes longer to answer a report is given up, in time for the next one not to report this node down."""
 
 logger = logging.getLogger("ishmael.swarm")
 
@@ -50,60 +64,67 @@ class Agent:
         self._managers = managers
         self._take = take
         self._period_s = HEARTBEAT_S
+        self._pause = trio.CancelScope()
         self._leader = ""
         self.admitted = trio.Event()
         """Set when the first orders since the node's start have arrived."""
-        self.returns = False
-        """Whether this node ends its session only to start a new one in another role."""
+        self._leaving = trio.Event()
+        self._left: trio.Event | None = None
+        self.ousted = False
+        """Whether a manager of another history has refused this one."""
         self.trouble = ""
         """Why there is no session, for users; "" if there is one."""
 
     async def run(self) -> None:
-        """Run until cancelled; then inform the leader that this node stops."""
-        last_warning = ""
-        for attempt in count():
-            addresses = [self._leader] if self._leader else list(await self._managers())
-            self._leader = ""
+        """Run until cancelled, or until `say_goodbye`."""
+        last_warning, turns = "", count()
+        while not self._leaving.is_set():
+            named, self._leader = self._leader, ""
+            addresses = await self._managers()
             try:
-                if addresses:
-                    await self._session(addresses[attempt % len(addresses)])
+                if named or addresses:
+                    await self._session(named or addresses[next(turns) % len(addresses)])
             except PortError as error:
                 self.trouble = error.message
-                if error.message != last_warning:
+                self.ousted |= error.message == OLD_HISTORY
+                if error.message != last_warning and not self.ousted and not self._leaving.is_set():
                     logger.warning("no session with the swarm's leader: %s", error.message)
                 last_warning = error.message
-            if not self._leader:
+            if named or not self._leader:
                 await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
+
+    async def say_goodbye(self) -> None:
+        """Inform the leader that this node stops, and wait a moment until it has recorded that."""
+        self._leaving.set()
+        self._pause.cancel()
+        if self._left is not None:
+            with trio.move_on_after(BYE_S):
+                await self._left.wait()
 
     async def _session(self, address: str) -> None:
         """Returns when another manager should be asked. Raises PortError."""
+        own = self._context.application.state(MEMBERSHIP, SELF)
         connection = await self.identity.dial(address)
+        self._left = trio.Event()
         try:
-            await connection.frames.send(SessionHello())
+            await connection.frames.send(SessionHello(own.history if own.peer else None))
             with ungrouped():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._report, connection.frames)
                     await self._obey(connection.frames)
                     nursery.cancel_scope.cancel()
         finally:
+            self._left.set()
             await connection.frames.aclose()
 
     async def _report(self, frames: Frames) -> None:
-        """Report now, after a change of the certificate, and once in each period."""
-        try:
-            while True:
-                renewed = self.identity.changed
-                await frames.send(self._state())
-                with trio.move_on_after(self._period_s):
-                    await renewed.wait()
-        except trio.Cancelled:
-            if self.returns:
-                raise
-            with trio.move_on_after(BYE_S) as scope:
-                scope.shield = True
-                with contextlib.suppress(PeerGone):
-                    await frames.send(replace(self._state(), leaving=True))
-            raise
+        """Report now, after a change of the certificate or the period, and once in each period."""
+        while not self._leaving.is_set():
+            renewed, self._pause = self.identity.changed, trio.move_on_after(self._period_s)
+            await frames.send(self._state())
+            with self._pause:
+                await renewed.wait()
+        await frames.send(replace(self._state(), leaving=True))
 
     def _state(self) -> Report:
         identity = self.identity
@@ -112,14 +133,20 @@ class Agent:
 
     async def _obey(self, frames: Frames) -> None:
         while True:
-            orders = await frames.receive(ORDERS)
+            with trio.move_on_after(self._period_s + REPLY_S) as silence:
+                orders = await frames.receive(ORDERS)
+            if silence.cancelled_caught:
+                raise PeerGone("the leader does not answer")
+            if isinstance(orders, Heard):
+                continue
             if isinstance(orders, Refused):
-                self._leader = orders.leader
-                self.trouble = "" if orders.leader else orders.words
                 if not orders.leader:
-                    logger.warning("no session with the swarm's leader: %s", orders.words)
+                    raise PeerGone(orders.words)
+                self._leader = orders.leader
                 return
-            self.trouble, self._period_s = "", orders.period_s
+            if orders.period_s != self._period_s:
+                self._pause.cancel()
+            self.trouble, self.ousted, self._period_s = "", False, orders.period_s
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate)
             self.admitted.set()

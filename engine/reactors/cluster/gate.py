@@ -14,12 +14,14 @@ import trio
 from engine.aggregates.catalog import NODE
 from engine.aggregates.cluster import AddManager
 from engine.aggregates.decider import Cause, Command, Rejected
-from engine.aggregates.node import AdmitNode, NodeStatus
+from engine.aggregates.node import AdmitNode
 from engine.aggregates.values.cluster import NodeSpec, Role
 from engine.errors import Fault, PortError
+from engine.eventlog.replicated import NO_LEADER
 from engine.peers.certificates import Identity
 from engine.peers.frames import (
     CALL,
+    OLD_HISTORY,
     RAFT_MESSAGES,
     Answer,
     AskRoot,
@@ -27,9 +29,9 @@ from engine.peers.frames import (
     Call,
     CallsHello,
     FirstFrame,
-    Frames,
     Joined,
     ManagerKeys,
+    PeerGone,
     RaftHello,
     Refused,
     RootIs,
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
 
 JOIN_S = 20.0
+MANAGERS_MAX = 256
 CALLS_MAX = 256
 """The maximal number of concurrent calls of one manager. Further calls wait."""
 NO_TOKEN = "A valid join token is necessary to join this cluster"  # noqa: S105 - words, not a token
@@ -81,17 +84,20 @@ class Gate:
                 await self._receive(first, connection)
             case CallsHello():
                 self._check_manager(connection.identity, first.history)
-                await self._answer_calls(connection.frames)
+                await self._answer_calls(first, connection)
             case SessionHello():
                 identity = self._check_member(connection.identity)
+                if first.history is not None:
+                    self._check_history(first.history)
                 await self._manager.sessions.serve(connection, identity.node_id)
 
     async def _receive(self, hello: RaftHello, connection: SecureStream) -> None:
         """Receive Raft's messages until the connection ends, or until the same manager opens another one, because it
         may have restarted."""
         manager = self._manager
-        if is_address(hello.address):
-            manager.learn_address(hello.sender, hello.address)
+        for peer, address in (*hello.managers[:MANAGERS_MAX], (hello.sender, hello.address)):
+            if is_address(address):
+                manager.learn_address(peer, address)
         earlier = self._incoming.get(hello.sender)
         if earlier is not None:
             earlier.cancel()
@@ -100,17 +106,22 @@ class Gate:
             try:
                 manager.log.node.lost(hello.sender)
                 while True:
-                    for message in await connection.frames.receive(RAFT_MESSAGES):
+                    messages = await connection.frames.receive(RAFT_MESSAGES)
+                    self._check_manager(connection.identity, hello.history, hello.sender)
+                    for message in messages:
                         if (message.sender, message.to) == (hello.sender, manager.log.id):
                             manager.log.node.receive(message)
+            except PeerGone:
+                manager.log.node.hung_up(hello.sender)
+                raise
             finally:
                 if self._incoming.get(hello.sender) is scope:
                     del self._incoming[hello.sender]
                     manager.log.node.lost(hello.sender)
 
-    async def _answer_calls(self, frames: Frames) -> None:
+    async def _answer_calls(self, hello: CallsHello, connection: SecureStream) -> None:
         """Execute another manager's commands concurrently, so that they are committed together."""
-        sending, room = trio.Lock(), trio.Semaphore(CALLS_MAX)
+        frames, sending, room = connection.frames, trio.Lock(), trio.Semaphore(CALLS_MAX)
 
         async def answer(call: Call) -> None:
             try:
@@ -125,10 +136,14 @@ class Gate:
         async with trio.open_nursery() as nursery:
             while True:
                 await room.acquire()
-                nursery.start_soon(answer, await frames.receive(CALL))
+                call = await frames.receive(CALL)
+                self._check_manager(connection.identity, hello.history)
+                nursery.start_soon(answer, call)
 
     async def _join(self, asked: AskToJoin) -> Joined | Refused:
         manager = self._manager
+        if not await manager.refresh():  # the token may have been rotated
+            return Refused(NO_LEADER)
         state = manager.cluster
         assert state.worker_token is not None
         assert state.manager_token is not None
@@ -139,6 +154,8 @@ class Gate:
             return Refused(NO_TOKEN, code="InvalidArgument")
         if not is_address(asked.addresses.advertise):
             return Refused("the address to advertise is none", code="InvalidArgument")
+        if role is Role.MANAGER and asked.cannot_listen:
+            return Refused(asked.cannot_listen, code="Unknown")
         node_id, at = manager.new_node_id(), manager.now_ns()
         peer = manager.new_peer() if role is Role.MANAGER else PeerID(0)
         admit = AdmitNode(
@@ -152,7 +169,7 @@ class Gate:
         if peer:
             commands = (AddManager(cluster_id=manager.cluster_id, node_id=node_id), admit)
         try:
-            certificate = manager.sign(node_id, role, asked.request)
+            certificate = manager.sign(node_id, peer, asked.request)
             await manager.execute(*commands, cause=Cause(actor=f"node:{node_id}", correlation="join"))
         except Rejected as error:
             return Refused(error.message, code="InvalidArgument")
@@ -160,10 +177,10 @@ class Gate:
             cluster_id=manager.cluster_id,
             node_id=node_id,
             certificate=certificate,
-            roots=manager.identity.keys.roots,
+            roots=state.trusted,
             managers=tuple(sorted(node.manager_address for node in manager.views.nodes if node.peer)),
             manager=ManagerKeys(peer, manager.identity.keys.values) if peer else None,
-            history=state.history,
+            history=manager.history,
         )
 
     # -- who may ask ---------------------------------------------------------------------------------------------------
@@ -178,23 +195,17 @@ class Gate:
 
     def _check_manager(self, identity: Identity | None, history: str, sender: PeerID | None = None) -> None:
         """Check the certificate and the log's data about the manager, because a demoted one keeps its certificate for a
-        while. Raises PortError."""
+        while. A member that the log does not know yet is believed by its certificate: it may be the leader, from which
+        this manager must learn of it. Raises PortError."""
         member = self._check_member(identity)
         node_id = member.node_id
         self._check_history(history)
         state = self._manager.log.application.state(NODE, node_id)
-        if state.status is NodeStatus.ABSENT:  # this manager's log is not so far yet
-            allowed = member.role is Role.MANAGER
-        else:
-            allowed = state.status is not NodeStatus.REMOVED and bool(state.peer) and sender in (None, state.peer)
-        if not allowed:
+        peers = {state.peer, member.peer} - {0, *state.former_peers}
+        if not peers or (sender is not None and sender not in peers):
             raise forbidden(f"node {node_id} is no manager of this swarm")
 
     def _check_history(self, history: str) -> None:
         """Raises PortError."""
-        own = self._manager.history
-        if history != own:
-            raise forbidden(
-                "this node belongs to a history of the swarm that has ended: "
-                "another manager went on alone. Leave the swarm and join it again"
-            )
+        if history != self._manager.history:
+            raise forbidden(OLD_HISTORY)

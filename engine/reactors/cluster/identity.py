@@ -23,6 +23,7 @@ from engine.planning.swarm import PORT, split_address
 from engine.reactors.base import ReactorContext
 
 EXPIRED = "Swarm certificates have expired. To replace them, leave the swarm and join again."
+RENEWAL_PAUSE = datetime.timedelta(minutes=5)
 RENEW_AT = 0.5
 """The share of a certificate's lifetime after which it is renewed."""
 
@@ -32,15 +33,18 @@ def utc(time_ns: int) -> datetime.datetime:
 
 
 class NodeIdentity:
-    """unlock_key: what the file is locked with; b"" while it is not. role: that this node has now."""
+    """unlock_key: what the file is locked with; b"" while it is not. peer: this node's Raft member, 0 for a
+    worker."""
 
     def __init__(
-        self, context: ReactorContext, file: KeyFile, keys: NodeKeys, unlock_key: bytes = b"", *, role: Role
+        self, context: ReactorContext, file: KeyFile, keys: NodeKeys, unlock_key: bytes = b"", *, peer: int
     ) -> None:
         self._context = context
         self._file = file
         self._lock = trio.Lock()
-        self._role = role
+        self.peer = peer
+        self._renewed_at: datetime.datetime | None = None
+        self._trust: TrustRoot | None = None
         self.keys = keys
         self.unlock_key = unlock_key
         self.sealer = Sealer(keys.values, context.entropy) if keys.values else None
@@ -50,7 +54,8 @@ class NodeIdentity:
     @property
     def trust(self) -> TrustRoot:
         """The root that has signed this node's certificate."""
-        return certificates.signer_of(self.keys.certificate, self.keys.roots) or TrustRoot()
+        self._trust = self._trust or certificates.signer_of(self.keys.certificate, self.keys.roots) or TrustRoot()
+        return self._trust
 
     @property
     def is_due(self) -> bool:
@@ -58,8 +63,10 @@ class NodeIdentity:
         has got another role."""
         own = certificates.identity_of(self.keys.certificate)
         now = utc(self._context.clock.now_ns())
-        aged = now > own.not_before + (own.not_after - own.not_before) * RENEW_AT
-        return aged or own.role is not self._role or self.trust.certificate != self.keys.roots[0]
+        issued = own.not_before + certificates.BACKDATED
+        # By a clock that is ahead, even a new certificate is old.
+        aged = now > max(issued + (own.not_after - issued) * RENEW_AT, (self._renewed_at or issued) + RENEWAL_PAUSE)
+        return aged or own.peer != self.peer or self.trust.certificate != self.keys.roots[0]
 
     def check_expiry(self) -> None:
         """Of a worker, which cannot renew an expired certificate. Raises PortError in Docker's words."""
@@ -76,27 +83,39 @@ class NodeIdentity:
 
     async def take(self, roots: tuple[str, ...], certificate: bytes = b"") -> None:
         """Apply the leader's orders. certificate: b"" keeps the current one. Raises PortError."""
-        keys = replace(self.keys, roots=roots, certificate=certificate or self.keys.certificate)
-        await self.replace(keys, self.unlock_key)
-
-    async def replace(self, keys: NodeKeys, unlock_key: bytes) -> None:
-        """Replace the keys, on disk when it returns. Raises PortError; then nothing has changed."""
         async with self._lock:
-            if (keys, unlock_key) == (self.keys, self.unlock_key):
-                return
-            await trio.to_thread.run_sync(partial(self._file.write, keys, unlock_key))
-            renewed = (keys.certificate, keys.roots) != (self.keys.certificate, self.keys.roots)
-            self.keys, self.unlock_key = keys, unlock_key
-            if renewed:
-                self.changed.set()
-                self.changed = trio.Event()
+            keys = replace(self.keys, roots=roots, certificate=certificate or self.keys.certificate)
+            await self._write(keys, self.unlock_key)
+        if certificate:
+            self._renewed_at = utc(self._context.clock.now_ns())
+
+    async def lock_with(self, unlock_key: bytes) -> None:
+        """unlock_key: b"" leaves the file unlocked. Raises PortError."""
+        async with self._lock:
+            await self._write(self.keys, unlock_key)
+
+    async def hold(self, values: bytes) -> None:
+        """Store the key of encrypted values for a new role; b"" for a worker. Unlocks the file. Raises PortError."""
+        async with self._lock:
+            await self._write(replace(self.keys, values=values), b"")
+
+    async def _write(self, keys: NodeKeys, unlock_key: bytes) -> None:
+        """The keys are on disk when it returns. If it raises, nothing has changed."""
+        if (keys, unlock_key) == (self.keys, self.unlock_key):
+            return
+        await trio.to_thread.run_sync(partial(self._file.write, keys, unlock_key))
+        renewed = (keys.certificate, keys.roots) != (self.keys.certificate, self.keys.roots)
+        self.keys, self.unlock_key, self._trust = keys, unlock_key, None
+        if renewed:
+            self.changed.set()
+            self.changed = trio.Event()
 
 
 def first_keys(
     entropy: Entropy, root: certificates.Root, node_id: NodeID, cluster_id: ClusterID, now: datetime.datetime
 ) -> NodeKeys:
-    """Return the keys of the first manager of a new cluster. Its certificate is soon replaced by one with the lifetime
-    in the cluster's settings."""
+    """Return the keys of the first manager of a new cluster. Its certificate names no Raft member, so it is replaced at
+    once, by one with the lifetime in the cluster's settings."""
     key = certificates.new_key()
     certificate = certificates.sign(
         root,

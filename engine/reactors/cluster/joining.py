@@ -91,6 +91,7 @@ async def _ask(
             request=certificates.request_of(key),
             addresses=addresses,
             availability=request.availability,
+            cannot_listen=await _cannot_listen(network, addresses),
         )
         with trio.move_on_after(ANSWER_S):
             await connection.frames.send(question)
@@ -103,3 +104,12 @@ async def _ask(
         raise PeerGone(f"{connection.remote} does not answer")
     finally:
         await connection.frames.aclose()
+
+
+async def _cannot_listen(network: PeerNetwork, addresses: NodeAddresses) -> str:
+    """Try the port before the cluster admits a manager that could never take part. A token does not show its role."""
+    try:
+        await (await network.listen(*split_address(addresses.listen, PORT))).aclose()
+    except PortError as error:
+        return error.message
+    return ""

@@ -15,10 +15,11 @@ from typing import Any, cast
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
-from engine.aggregates.membership import MembershipState
+from engine.aggregates.membership import SELF, MembershipState
 from engine.aggregates.node import NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID, Role
 from engine.aggregates.values.sealed import EncryptedValue
@@ -29,12 +30,14 @@ from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.replicated import NO_LEADER, ClusterLog, Member
 from engine.peers import certificates
 from engine.peers.connections import PeerConnections
-from engine.peers.frames import Orders, PeerGone, RaftHello
+from engine.peers.frames import OLD_HISTORY, Orders, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
 from engine.peers.server import PeerServer
 from engine.planning.swarm import PORT, PREPARING, split_address
 from engine.projections.cluster import ClusterViews
 from engine.raft.messages import PeerID
+from engine.raft.node import NotLeading
+from engine.raft.snapshots import Compaction
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster import ids
 from engine.reactors.cluster.agent import Agent
@@ -49,6 +52,7 @@ READ_S = 2.0
 """How long a read waits until a majority confirms that it is current. Afterwards this manager's own state is
 returned."""
 RENEWAL_CHECK_S = 600.0
+LEADERLESS_S = 2.0
 GOODBYE_S = 0.5
 
 
@@ -86,6 +90,7 @@ class Manager:
                 calls=self.connections,
                 draw=context.entropy.below,
                 found=found,
+                compaction=self._compaction,
             ),
             deciders=CLUSTER_DECIDERS,
             clock=context.clock,
@@ -124,6 +129,11 @@ class Manager:
             with trio.move_on_after(GOODBYE_S), contextlib.suppress(PortError, Rejected):
                 await self.execute(stopped, cause=_cause("node"))
 
+    def _compaction(self) -> Compaction:
+        spec = self.views.cluster.spec if self.views.cluster is not None else ClusterSpec()
+        events = spec.snapshot_interval or ClusterSpec().snapshot_interval
+        return Compaction(segment_events=events, kept_entries=spec.slow_follower_entries)
+
     async def _news_begin(self) -> int:
         """A new manager does not report what happened before it came."""
         if self._found:
@@ -137,11 +147,13 @@ class Manager:
         """See `ClusterLog.execute`."""
         return await self.log.execute(*commands, cause=cause)
 
-    async def refresh(self) -> None:
+    async def refresh(self) -> bool:
         """Update the projections to everything that is committed anywhere. Without a majority they do not change, and
-        reads still work."""
+        reads still work; then return False."""
         with trio.move_on_after(READ_S):
             await self.log.read_index()
+            return True
+        return False
 
     @property
     def sealer(self) -> Sealer:
@@ -190,7 +202,11 @@ class Manager:
     @property
     def trouble(self) -> str:
         """A problem for users; "" if there is none."""
-        return "" if self.log.leader is not None else NO_LEADER
+        if self.log.node.disk_trouble:
+            return f"this manager takes no part until its disk does: {self.log.node.disk_trouble}"
+        if self.log.leader is not None:
+            return ""
+        return OLD_HISTORY if self.agent.ousted else NO_LEADER
 
     # -- for the other parts of a manager ------------------------------------------------------------------------------
 
@@ -230,7 +246,8 @@ class Manager:
     async def dial(self, peer: PeerID) -> SecureStream:
         node = next((node for node in self.views.nodes if node.peer == peer), None)
         if node is not None:
-            return await self.identity.dial(node.manager_address, node.id)
+            # The old part of a log that is catching up may have an address from before `--force-new-cluster`.
+            return await self.identity.dial(self._learned.get(peer, node.manager_address), node.id)
         if peer not in self._learned:
             raise PeerGone(f"manager {peer} is not known")
         return await self.identity.dial(self._learned[peer])
@@ -240,17 +257,25 @@ class Manager:
         self._learned[peer] = address
 
     def hello(self, peer: PeerID) -> RaftHello:
-        return RaftHello(sender=self.log.id, to=peer, history=self.history, address=self.addresses.advertise)
+        managers = tuple((PeerID(node.peer), node.manager_address) for node in self.views.nodes if node.peer)
+        return RaftHello(self.log.id, peer, self.history, self.addresses.advertise, managers)
 
     def lost(self, peer: PeerID) -> None:
         self.log.node.lost(peer)
 
     async def _find_leader(self) -> Sequence[str]:
-        """For this node's session: waits while it is the leader itself."""
+        """For this node's session: waits while it is the leader itself. A manager that hears from no leader asks all
+        others, because it may have been demoted while it was away."""
         node = self.log.node
-        while self.log.leader in (None, self.log.id) or not self.leader_address:
-            await node.changed.wait()
-        return [self.leader_address]
+        while True:
+            if self.leader_address and self.log.leader != self.log.id:
+                return [self.leader_address]
+            with trio.move_on_after(LEADERLESS_S) as waiting:
+                await node.changed.wait()
+            if waiting.cancelled_caught and self.log.leader != self.log.id:
+                known = {each.manager_address for each in self.views.nodes if each.peer}
+                known.update(self._context.application.state(MEMBERSHIP, SELF).managers)
+                return sorted(known - {self.addresses.advertise})
 
     # -- this node in the log ------------------------------------------------------------------------------------------
 
@@ -273,21 +298,27 @@ class Manager:
         """Update the key file according to the log. The leader renews its own certificate; others get theirs from it.
         Idempotent. Raises Rejected and PortError."""
         state, identity = self.cluster, self.identity
-        roots = tuple(each.trust.certificate for each in (state.signing_root, state.root) if each is not None)
-        unlock_key = self.open(state.unlock_key) if state.unlock_key is not None else b""
-        await identity.replace(replace(identity.keys, roots=tuple(dict.fromkeys(roots))), unlock_key)
-        if not self.log.node.may_decide:
-            return
+        own = self.views.nodes.get(self.node_id)
+        if own is None or own.peer != self.log.id:
+            return  # the log is catching up, and has only older keys so far
+        await identity.lock_with(self.open(state.unlock_key) if state.unlock_key is not None else b"")
+        if self.log.node.may_decide:
+            with contextlib.suppress(NotLeading):
+                await self._order_itself(own)
+
+    async def _order_itself(self, own: NodeState) -> None:
+        """Do for the leader what a session does for other nodes. Raises NotLeading when its term is over."""
+        identity, term = self.identity, self.log.node.term
+        await identity.take(self.cluster.trusted)
         if identity.is_due:
             certificate = self.certificate_for(self.node_id, certificates.request_of(identity.keys.node))
             await identity.take(identity.keys.roots, certificate)
-        own = self.views.nodes.get(self.node_id)
         ready = self.readiness()
-        if own is not None and (own.status, own.description) != (NodeStatus.READY, ready.description):
-            await self.execute(ready, cause=_cause("node"))
-        await self._end_root_rotation()
+        if (own.status, own.description) != (NodeStatus.READY, ready.description):
+            await self.log.execute(ready, cause=_cause("node"), term=term)
+        await self._end_root_rotation(term)
 
-    async def _end_root_rotation(self) -> None:
+    async def _end_root_rotation(self, term: int) -> None:
         """When each node has a certificate of the next root, remove the old one."""
         state = self.cluster
         root = state.next_root
@@ -300,17 +331,17 @@ class Manager:
             worker_token=self.settings.new_token(root),
             manager_token=self.settings.new_token(root),
         )
-        await self.execute(end, cause=_cause("root rotation"))
+        await self.log.execute(end, cause=_cause("root rotation"), term=term)
 
     def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
         """Return a new certificate (PEM) for a node of this cluster. Raises PortError."""
         node = self.views.nodes.get(node_id)
         if node is None:
             raise PortError("sign a certificate", f"node {node_id} is not part of this swarm")
-        return self.sign(node_id, Role.MANAGER if node.peer else node.spec.role, request)
+        return self.sign(node_id, node.peer, request)
 
-    def sign(self, node_id: NodeID, role: Role, request: bytes) -> bytes:
-        """Raises PortError for an invalid request."""
+    def sign(self, node_id: NodeID, peer: int, request: bytes) -> bytes:
+        """peer: 0 for a worker. Raises PortError for an invalid request."""
         state = self.cluster
         root = state.signing_root
         assert root is not None, "a cluster has a root"
@@ -321,7 +352,8 @@ class Manager:
                 signing,
                 request,
                 node_id=node_id,
-                role=role,
+                role=Role.MANAGER if peer else Role.WORKER,
+                peer=peer,
                 cluster_id=self.cluster_id,
                 now=utc(self.now_ns()),
                 expiry_s=expiry_ns / 1e9,

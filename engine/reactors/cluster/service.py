@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
-from msgspec.structs import replace
 
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
@@ -32,7 +31,7 @@ from engine.aggregates.membership import (
     ReportManagers,
     ReportRole,
 )
-from engine.aggregates.values.cluster import NodeDescription, NodeID, Role
+from engine.aggregates.values.cluster import NodeDescription, NodeID
 from engine.bulkhead import run_forever
 from engine.drivers.ports.network import Networks
 from engine.errors import LogDamaged, PortError, ungrouped
@@ -51,11 +50,10 @@ from engine.planning.swarm import (
 )
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.ids import new_cluster_id, new_node_id, new_peer
-from engine.reactors.tasks import log_failure
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.eventlog.cluster_keys import KeyFile
-    from engine.peers.frames import ManagerKeys, Orders
+    from engine.peers.frames import Orders
     from engine.reactors.cluster.identity import NodeIdentity
     from engine.reactors.cluster.manager import Manager
     from engine.reactors.cluster.worker import Worker
@@ -99,7 +97,7 @@ class SwarmService:
         """Held while this node's role is changed."""
         self._nursery: trio.Nursery
         self._part: Manager | Worker | None = None
-        self._error = ""
+        self._error = self._last_logged = ""
         self._locked = False
         self._stopping, self._ended = trio.Event(), trio.Event()
 
@@ -119,7 +117,7 @@ class SwarmService:
         """The engine stops: another manager immediately becomes the leader, and the others are informed."""
         with trio.move_on_after(STOP_S):
             async with self._turn:
-                await self._stop()
+                await self._stop(for_good=True)
 
     # -- for the API ---------------------------------------------------------------------------------------------------
 
@@ -270,7 +268,7 @@ class SwarmService:
 
     async def _leave(self, cause: Cause) -> None:
         await self._context.application.execute(LeaveCluster(at=self._context.clock.now_ns()), cause=cause)
-        await self._stop()
+        await self._stop(for_good=True)
         await self._remove_directory()
 
     async def unlock(self, key: str) -> None:
@@ -308,21 +306,25 @@ class SwarmService:
         if orders.managers != own.managers:
             await self._report(ReportManagers(managers=orders.managers))
         if (orders.manager.peer if orders.manager is not None else 0) != own.peer:
-            self._nursery.start_soon(self._change_role, orders.manager, name="change of role")
+            self._nursery.start_soon(self._change_role, orders, name="change of role")
 
-    async def _change_role(self, keys: ManagerKeys | None) -> None:
+    async def _change_role(self, orders: Orders) -> None:
+        keys = orders.manager
         peer = keys.peer if keys is not None else 0
         async with self._turn:
             if not self._membership.joined or self._membership.peer == peer or self._part is None:
                 return
             identity = self._part.agent.identity
-            self._part.agent.returns = True
             await self._stop()
-            fresh = replace(identity.keys, values=keys.values if keys is not None else b"")
-            # The keys come first: a manager cannot open its log without them, and they do not affect a worker.
-            await log_failure(partial(identity.replace, fresh, b""), "this node's role can not be changed")
-            await self._report(ReportRole(at=self._context.clock.now_ns(), peer=peer))
-            await self._resume(b"")
+            try:
+                # A manager needs the key of values after a crash, so it gets it first and, in `_resume`, loses it last.
+                if keys is not None:
+                    await identity.hold(keys.values)
+                await self._report(ReportRole(at=self._context.clock.now_ns(), peer=peer, history=orders.history))
+            except PortError as error:
+                logger.warning("this node's role can not be changed: %s", error.message)
+                await trio.sleep(RESTART_S)  # its next session brings the same orders
+            await self._resume(identity.unlock_key)
 
     async def _report(self, command: Command) -> None:
         await self._context.report_with_retry("cluster", "orders", command)
@@ -359,7 +361,7 @@ class SwarmService:
         await self._remove_directory()
         try:
             await trio.to_thread.run_sync(self._key_file.write, keys)
-            identity = NodeIdentity(self._context, self._key_file, keys, role=Role.MANAGER)
+            identity = NodeIdentity(self._context, self._key_file, keys, peer=joined.peer)
             part = await self._start(membership, identity, found=True)
             await self._as_manager(part).settings.create(request, root, cause)
             await self._context.application.execute(joined, cause=cause)
@@ -376,20 +378,24 @@ class SwarmService:
         self._locked, self._error = False, ""
         try:
             keys = await trio.to_thread.run_sync(self._key_file.read, unlock_key)
-            role = Role.MANAGER if self._membership.peer else Role.WORKER
-            identity = NodeIdentity(self._context, self._key_file, keys, unlock_key, role=role)
+            identity = NodeIdentity(self._context, self._key_file, keys, unlock_key, peer=self._membership.peer)
             if not self._membership.peer:
+                await identity.hold(b"")
                 identity.check_expiry()
                 await trio.to_thread.run_sync(self._remove_log)
             await self._start(self._membership, identity)
         except Locked:
             self._locked = True
         except PortError as error:
-            self._fail(error)
+            self._fail(error, unlock_key)
 
-    def _fail(self, error: PortError) -> None:
-        logger.error("this node takes no part in its swarm: %s", error.message)
-        self._error = error.message
+    def _fail(self, error: PortError, unlock_key: bytes) -> None:
+        """Try again later, because a full disk or a taken port may pass."""
+        if error.message != self._last_logged:
+            logger.error("this node takes no part in its swarm: %s", error.message)
+        self._error = self._last_logged = error.message
+        if not isinstance(error, LogDamaged):
+            self._nursery.start_soon(self._restart, unlock_key, name="restart of the swarm")
 
     async def _start(
         self, membership: MembershipState, identity: NodeIdentity, *, found: bool = False
@@ -424,9 +430,8 @@ class SwarmService:
                 raise
             if not isinstance(error, PortError):
                 logger.exception("this node's part in its swarm has failed")
-            self._fail(error if isinstance(error, PortError) else PortError("take part in the swarm", FAILED))
-            if not isinstance(error, LogDamaged):
-                self._nursery.start_soon(self._restart, part.agent.identity.unlock_key, name="restart of the swarm")
+            failure = error if isinstance(error, PortError) else PortError("take part in the swarm", FAILED)
+            self._fail(failure, part.agent.identity.unlock_key)
         finally:
             self._part = None
             self._ended.set()
@@ -437,7 +442,10 @@ class SwarmService:
             if self._part is None and self._error and self._membership.joined:
                 await self._resume(unlock_key)
 
-    async def _stop(self) -> None:
+    async def _stop(self, *, for_good: bool = False) -> None:
+        """for_good: the node does not come back at once in another role, so the leader reports it down."""
+        if for_good and self._part is not None:
+            await self._part.agent.say_goodbye()
         if self._part is not None:
             self._stopping.set()
             await self._ended.wait()

@@ -16,7 +16,7 @@ from engine.aggregates.decider import Rejected
 from engine.aggregates.node import NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import NodeID
 from engine.errors import PortError
-from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, ManagerKeys, Orders, Refused, Report
+from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, ManagerKeys, Orders, Refused, Report
 from engine.peers.secure import SecureStream
 from engine.raft.messages import PeerID
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
+WATCH_S = 1.0
+PERIOD_S_MIN = 0.1
 STOPPED = "the node has stopped"
 
 
@@ -37,14 +39,15 @@ class Sessions:
     def period_s(self) -> float:
         state = self._manager.views.cluster
         wanted = state.spec.heartbeat_period_ns if state is not None else 0
-        return wanted / 1e9 or HEARTBEAT_S
+        return max(wanted / 1e9 or HEARTBEAT_S, PERIOD_S_MIN)
 
     # -- one node's session --------------------------------------------------------------------------------------------
 
     async def serve(self, connection: SecureStream, node_id: NodeID) -> None:
         """Run until the node leaves, or this manager is no longer the leader. Raises PeerGone."""
         manager, frames = self._manager, connection.frames
-        if not manager.log.node.may_decide:
+        # A replaced leader that does not know it yet would give old orders, such as the role before a promotion.
+        if not (manager.log.node.may_decide and await manager.refresh() and manager.log.node.may_decide):
             await frames.send(Refused("this manager does not lead the swarm", leader=manager.leader_address))
             return
         if manager.views.nodes.get(node_id) is None:
@@ -83,12 +86,12 @@ class Sessions:
         state, node = manager.cluster, manager.views.nodes.get(node_id)
         if node is None:
             return None
-        roots = tuple(each.trust.certificate for each in (state.signing_root, state.root) if each is not None)
         return Orders(
-            roots=tuple(dict.fromkeys(roots)),
+            roots=state.trusted,
             managers=tuple(sorted(each.manager_address for each in manager.views.nodes if each.peer)),
             manager=ManagerKeys(PeerID(node.peer), manager.identity.keys.values) if node.peer else None,
             period_s=self.period_s,
+            history=manager.history,
         )
 
     async def take(self, node_id: NodeID, report: Report) -> bool:
@@ -116,11 +119,13 @@ class Sessions:
     async def watch(self) -> None:
         """While this manager is the leader, report nodes that do not respond. After a change of leader, each has three
         periods."""
-        began = trio.current_time()
+        began, period_s = trio.current_time(), self.period_s
         while True:
-            await trio.sleep(self.period_s)
+            await trio.sleep(min(period_s, WATCH_S))
+            if period_s != self.period_s:
+                began, period_s = trio.current_time(), self.period_s
             oldest = trio.current_time() - MISSED_MAX * self.period_s
-            for node in self._manager.views.nodes:
+            for node in tuple(self._manager.views.nodes):
                 if node.id != self._manager.node_id and max(self._heard.get(node.id, 0.0), began) < oldest:
                     await self._report_down(node)
 
@@ -138,6 +143,7 @@ class _Session:
         self._node_id = node_id
         self._frames = frames
         self._certificate = b""
+        self._unanswered = False
         self._position = sessions.position
         self._wake = trio.Event()
 
@@ -147,7 +153,8 @@ class _Session:
             report = await self._frames.receive(REPORT)
             if report.request:
                 self._certificate = self._sessions.certificate_for(self._node_id, report.request)
-                self._wake.set()
+            self._unanswered = True
+            self._wake.set()
             if await self._sessions.take(self._node_id, report):
                 scope.cancel()
 
@@ -162,9 +169,12 @@ class _Session:
         given: Orders | None = None
         while (orders := self._sessions.orders(self._node_id)) is not None:
             certificate, self._certificate = self._certificate, b""
+            unanswered, self._unanswered = self._unanswered, False
             if orders != given or certificate:
                 await self._frames.send(replace(orders, certificate=certificate))
                 given = orders
+            elif unanswered:
+                await self._frames.send(Heard())
             await self._wake.wait()
             self._wake = trio.Event()
         await self._frames.send(Refused(f"node {self._node_id} was removed from the swarm"))

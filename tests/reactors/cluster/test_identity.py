@@ -35,7 +35,7 @@ def made(tmp_path: Path) -> tuple[NodeIdentity, Clock, certificates.Root]:
     file = KeyFile(tmp_path / "cluster/keys", entropy)
     file.write(keys)
     context = cast(Any, types.SimpleNamespace(clock=clock, entropy=entropy))
-    return NodeIdentity(context, file, keys, role=Role.MANAGER), clock, root
+    return NodeIdentity(context, file, keys, peer=0), clock, root
 
 
 def test_a_certificate_is_renewed_after_half_of_its_life(tmp_path: Path) -> None:
@@ -69,3 +69,18 @@ async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
     assert not identity.is_due
     assert identity.trust == following.trust
     assert KeyFile(tmp_path / "cluster/keys", SystemEntropy()).read() == identity.keys
+
+
+@pytest.mark.parametrize("ahead_s", [1, 3500])
+async def test_a_certificate_for_an_hour_is_not_renewed_without_pause(tmp_path: Path, ahead_s: int) -> None:
+    """SWM-07: neither the hour by which it is backdated nor a clock that is ahead makes a new certificate due."""
+    identity, clock, root = made(tmp_path)
+    clock.days = ahead_s / 86400
+    certificate = certificates.sign(
+        root, certificates.request_of(identity.keys.node), node_id=NodeID("n"), cluster_id=ClusterID("c"),
+        role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=3600.0,
+    )  # fmt: skip
+    await identity.take(identity.keys.roots, certificate)
+    assert not identity.is_due
+    clock.days += 1800 / 86400
+    assert identity.is_due

@@ -1,0 +1,197 @@
+"""Raft's snapshots are the sealed segments of the log (docs/decisions/0021-snapshots-are-segments.md).
+
+One task per manager does two things, never both at once:
+
+    compact   write a segment -> add it to the manifest -> the core forgets its entries -> delete its rows
+    catch up  the leader names a position and its seal -> fetch segments from any manager -> the node installs them
+
+Files have no effect until the manifest names them, so each step can be interrupted. Fetched segments stay on disk, and
+the next attempt continues after them. Does not know: file formats (segments.py), connections.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import sqlite3
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import trio
+
+from engine.errors import Fault, LogDamaged, PortError
+from engine.eventlog.archive.segment import SegmentError
+from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.log_file import LogFile
+from engine.raft import segments
+from engine.raft.messages import InstallSnapshot, PeerID
+from engine.raft.node import Node
+from engine.raft.storage import ClusterRecorder, sealed_head
+
+LOOK_S = 1.0
+AGAIN_S = 5.0
+PIECE_BYTES = 256 << 10
+PIECE_S = 10.0
+SEGMENT_EVENTS_MIN = 16
+
+_LOGGER = logging.getLogger("ishmael.raft")
+
+
+class Compaction(msgspec.Struct, frozen=True, kw_only=True):
+    """segment_events: the size of a segment. kept_entries: this many of the newest entries are not sealed, so that a
+    slightly slower follower needs no snapshot."""
+
+    segment_events: int = 10_000
+    kept_entries: int = 500
+
+
+class PieceRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for the file of the segment that has a position, from an offset in bytes."""
+
+    position: int
+    offset: int
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True):
+    """size, digest: length and SHA-256 of the whole file, as its manager's manifest has them."""
+
+    size: int
+    digest: bytes
+    data: bytes
+
+
+Ask = Callable[[PeerID, PieceRequest], Awaitable[Piece]]
+"""Returns the result of `Snapshots.piece` on another manager. Raises PortError."""
+
+
+class Snapshots:
+    """Compacts one manager's log, serves its segments, and fetches those that it lacks."""
+
+    def __init__(
+        self, node: Node, recorder: ClusterRecorder, file: LogFile, ask: Ask, policy: Callable[[], Compaction]
+    ) -> None:
+        self._node = node
+        self._recorder = recorder
+        self._archive = recorder.archive
+        self._file = file
+        self._ask = ask
+        self._policy = policy
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises LogDamaged if this log's history is not the leader's."""
+        last_warning = ""
+        while True:
+            pause_s, offered = LOOK_S, self._node.offered
+            try:
+                offer = self._node.open_offer()
+                await (self._compact() if offer is None else self._catch_up(offer))
+            except LogDamaged:
+                raise
+            except (PortError, SegmentError, OSError, sqlite3.Error) as error:
+                if str(error) != last_warning:
+                    _LOGGER.warning("cannot seal or fetch the swarm's history, and will try again: %s", error)
+                pause_s, last_warning = AGAIN_S, str(error)
+            with trio.move_on_after(pause_s):
+                await offered.wait()
+
+    async def _compact(self) -> None:
+        recorder, policy = self._recorder, self._policy()
+        events = max(policy.segment_events, SEGMENT_EVENTS_MIN)
+        while (upto := self._archive.floor + events) < recorder.position:
+            if upto > recorder.sealable(policy.kept_entries):
+                return
+            segment = await trio.to_thread.run_sync(segments.seal, self._archive, upto)
+            self._node.compact(await self._file.run(partial(recorder.compact, segment)))
+            while await self._file.run(recorder.delete_sealed_rows):
+                pass
+            await trio.to_thread.run_sync(segments.tidy, self._archive)
+
+    async def piece(self, request: PieceRequest) -> Piece:
+        """Answer another manager. Raises PortError if this one has not sealed the position."""
+        segment = next((one for one in self._archive.segments if one.first <= request.position <= one.last), None)
+        if segment is None or not 0 <= request.offset < segment.size:
+            raise PortError("read a segment", f"position {request.position} is not sealed", fault=Fault.NOT_FOUND)
+        try:
+            data = await trio.to_thread.run_sync(_read, self._archive.path(segment), request.offset)
+        except OSError as error:
+            raise PortError("read a segment", f"{segment.name}: {error.strerror}") from error
+        return Piece(segment.size, segment.digest, data)
+
+    # -- catching up ---------------------------------------------------------------------------------------------------
+
+    async def _catch_up(self, offer: InstallSnapshot) -> None:
+        """Followers are asked first, because the leader has other work. If their history does not lead to the leader's
+        seal, the leader's own segments show whose log differs."""
+        followers = [peer for peer in offer.snapshot.configuration.voters if peer not in (self._node.id, offer.sender)]
+        try:
+            fetched = await self._gather(offer, [*followers, offer.sender])
+        except segments.Diverged:
+            await trio.to_thread.run_sync(segments.tidy, self._archive)
+            try:
+                fetched = await self._gather(offer, [offer.sender])
+            except segments.Diverged as error:
+                words = f"the log is damaged: {error} from that of manager {offer.sender}"
+                raise LogDamaged("follow the leader", words) from error
+        if await self._node.install(offer, fetched):
+            _LOGGER.info("this manager has fetched the swarm's history up to position %d", self._archive.floor)
+            await trio.to_thread.run_sync(segments.tidy, self._archive)
+
+    async def _gather(self, offer: InstallSnapshot, sources: list[PeerID]) -> Sequence[SegmentEntry]:
+        """Return the segments from the end of the archive to the offered position. Their files are on disk."""
+        upto, seal = sealed_head(offer.snapshot)
+        known = {self._recorder.position: self._recorder.seal, upto: seal}
+        after, before = self._archive.floor, self._archive.seal
+        fetched: list[SegmentEntry] = []
+        while after < upto:
+            fetched.append(await self._next_segment(sources, after, upto, {**known, after: before}))
+            after, before = fetched[-1].last, fetched[-1].seal
+        return fetched
+
+    async def _next_segment(
+        self, sources: list[PeerID], after: int, upto: int, seals: Mapping[int, bytes]
+    ) -> SegmentEntry:
+        """A source that fails moves to the end of the list, so that a dead one delays only one segment."""
+        adopt = partial(segments.adopt, self._archive, after=after, upto=upto, seals=seals)
+        for path in segments.fetched_earlier(self._archive, after + 1):
+            try:
+                return await trio.to_thread.run_sync(adopt, path)
+            except SegmentError:
+                path.unlink()
+        failures = []
+        for source in tuple(sources):
+            try:
+                return await trio.to_thread.run_sync(adopt, await self._download(source, after + 1))
+            except segments.Diverged:
+                raise
+            except (PortError, SegmentError) as error:
+                failures.append(f"manager {source}: {error}")
+                sources.append(sources.pop(0))
+        raise SegmentError(f"no manager gave position {after + 1} ({'; '.join(failures)})")
+
+    async def _download(self, source: PeerID, position: int) -> Path:
+        """Return a temporary file whose digest was checked. Raises PortError, SegmentError and OSError."""
+        self._archive.folder.mkdir(mode=0o700, exist_ok=True)
+        path, digest = self._archive.folder / "download", hashlib.sha256()
+        with path.open("wb") as file:
+            while True:
+                with trio.move_on_after(PIECE_S) as waiting:
+                    piece = await self._ask(source, PieceRequest(position, file.tell()))
+                if waiting.cancelled_caught:
+                    raise SegmentError("it does not answer")
+                if not piece.data or piece.size > segments.FOREIGN_BYTES_MAX:
+                    raise SegmentError("its segment is cut short, or too long")
+                digest.update(piece.data)
+                await trio.to_thread.run_sync(file.write, piece.data)
+                if file.tell() >= piece.size:
+                    break
+        if digest.digest() != piece.digest:
+            raise SegmentError("its segment does not match its digest")
+        return path
+
+
+def _read(path: Path, offset: int) -> bytes:
+    with path.open("rb") as file:
+        file.seek(offset)
+        return file.read(PIECE_BYTES)
