@@ -69,11 +69,13 @@ class LogDamaged(PortError):  # noqa: N818 - it says what the log is
 @contextlib.contextmanager
 def ungrouped() -> Iterator[None]:
     """Raise the first PortError of a group alone: nurseries wrap what their tasks raise. A group with anything else in
-    it is raised as it is."""
+    it is raised as it is. If the block was cancelled at the same moment, only the cancellation goes on."""
     try:
         yield
     except BaseExceptionGroup as group:
         refused, rest = group.split(PortError)
+        if rest is not None and rest.subgroup(Exception) is None:
+            raise rest from None
         error: BaseException | None = refused if rest is None else None
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]

@@ -14,7 +14,7 @@ Does not know: elections and log entries (engine/raft), connections between mana
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol, cast
 
@@ -41,10 +41,12 @@ CALL_S = 20.0
 
 RETRY_S = 0.1
 GRACE_S = 1.0
+DRAIN_S = 0.02
 
 ENTRY_BYTES = 1 << 20
 """A group with this many bytes takes no more calls, because it is sent and applied as one entry."""
 
+STOPPED = "This node has stopped being a swarm manager. Run this command on another manager."
 NO_LEADER = (
     "The swarm does not have a leader. It's possible that too few managers are online."
     " Make sure more than half of the managers are online."
@@ -146,6 +148,8 @@ class ClusterLog:
     ) -> None:
         self.id = me.id
         self._me = me
+        self._calls: dict[trio.CancelScope, None] = {}
+        self._stopped = False
         self._types = {f"{each.name}.{command.__name__}": command for each in deciders for command in each.commands}
         self._names = {command: name for name, command in self._types.items()}
         cluster_clock = ClusterClock(clock)
@@ -179,8 +183,7 @@ class ClusterLog:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[ClusterLog]:
-        """Take part in the cluster until the block is left; then hand over the leadership, if this manager has it.
-        Raises PortError if the log cannot be used."""
+        """Take part in the cluster until the block is left. Raises PortError if the log cannot be used."""
         async with self.application.running():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.node.run, name="raft node")
@@ -188,9 +191,28 @@ class ClusterLog:
                 try:
                     yield self
                 finally:
-                    with trio.CancelScope(shield=True):
-                        await self.node.hand_over()
-                    nursery.cancel_scope.cancel()
+                    self._stopped = True
+                    for scope in (*self._calls, nursery.cancel_scope):
+                        scope.cancel()
+
+    async def retire(self) -> None:
+        """Before an orderly stop: if this manager leads, hand over, and let the calls in progress get their replies."""
+        if self.leader == self.id and await self.node.hand_over():
+            with trio.move_on_after(GRACE_S):
+                busy = True
+                while busy:
+                    busy = bool(self._calls)
+                    await trio.sleep(DRAIN_S)
+
+    @contextlib.contextmanager
+    def _deadline(self) -> Iterator[None]:
+        """Leave the block after CALL_S, or when this manager stops."""
+        with trio.move_on_after(CALL_S) as scope:
+            self._calls[scope] = None
+            try:
+                yield
+            finally:
+                del self._calls[scope]
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
@@ -203,8 +225,8 @@ class ClusterLog:
         outcome is unknown.
         """
         proposed = False
-        with trio.move_on_after(CALL_S):
-            while True:
+        with self._deadline():
+            while not self._stopped:
                 changed = self.node.changed
                 try:
                     if self.node.may_decide or term is not None:
@@ -219,7 +241,8 @@ class ClusterLog:
                     proposed = False
                 with trio.move_on_after(RETRY_S):
                     await changed.wait()
-        raise OutcomeUnknown if proposed else PortError("change the swarm", NO_LEADER, fault=Fault.UNAVAILABLE)
+        words = STOPPED if self._stopped else NO_LEADER
+        raise OutcomeUnknown if proposed else PortError("change the swarm", words, fault=Fault.UNAVAILABLE)
 
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
         decided_in = self.node.term
@@ -312,7 +335,7 @@ class ClusterLog:
             return msgspec.msgpack.encode(_Reply(refusal=words, fault=Fault.NOT_IMPLEMENTED))
         commands = [msgspec.msgpack.decode(raw, type=self._types[name]) for name, raw in asked.commands]
         reply = _Reply(refusal=OutcomeUnknown().message, fault=Fault.UNAVAILABLE)
-        with trio.move_on_after(CALL_S):
+        with self._deadline():
             reply = await self._reply(commands, asked.cause)
         return msgspec.msgpack.encode(reply)
 

@@ -155,10 +155,11 @@ class PeerConnections:
         assert nursery is not None, "the connections are not running"
         try:
             connection = await self._directory.dial(manager)
-            await connection.frames.send(CallsHello(self._directory.history))
+            calls = _Calls(connection.frames)
+            await calls.send(CallsHello(self._directory.history))
         except PeerGone as gone:
             raise NotLeading("ask the leader", gone.message, retriable=True) from gone
-        calls = self._calls[manager] = _Calls(connection.frames)
+        self._calls[manager] = calls
         nursery.start_soon(self._keep_calls, manager, calls, name=f"calls to manager {manager}")
         return calls
 
@@ -187,14 +188,14 @@ class _Calls:
         self._replies[number] = answer
         try:
             async with self._sending:
-                await self._send(Call(number, request))
+                await self.send(Call(number, request))
             return await reply.receive()
         except trio.EndOfChannel as end:
             raise PeerGone("the connection was closed") from end
         finally:
             self._replies.pop(number, None)
 
-    async def _send(self, call: Call) -> None:
+    async def send(self, call: Call | CallsHello) -> None:
         """If a call is cancelled while it is being sent, the connection is closed, because nothing can follow an
         incomplete frame."""
         sent = False

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import concurrent.futures
+import gc
 import os
 import sys
 import time
@@ -26,6 +27,7 @@ def main() -> int:
         "--seconds", type=float, default=float("inf"), help="stop after the seed that ends behind so long"
     )
     parser.add_argument("--keep", type=Path, help="copy the log of the (last) seed here")
+    parser.add_argument("--swarm", action="store_true", help="several engines that form a swarm")
     given = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # Sets of strings have another order in each process, so a seed would not be reproducible.
@@ -33,7 +35,7 @@ def main() -> int:
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})
     seeds = given.seed or range(given.first, given.first + given.count)
     began, failed, done, lives, events, requests = time.monotonic(), [], 0, 0, 0, 0
-    for outcome in outcomes(seeds, given.jobs, given.keep):
+    for outcome in outcomes(seeds, given.jobs, given.keep, swarm=given.swarm):
         done, lives = done + 1, lives + outcome.lives
         events, requests = events + outcome.events, requests + outcome.requests
         if given.seed:
@@ -50,10 +52,16 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def outcomes(seeds: Iterable[int], jobs: int, keep: Path | None) -> Iterator[Any]:
+def outcomes(seeds: Iterable[int], jobs: int, keep: Path | None, *, swarm: bool) -> Iterator[Any]:
     """Yield the outcome of each seed, in order; with several jobs from other processes."""
-    from tests.simulation.simulation import run  # here: after the process has its hash seed
+    # Imported here, after the process has its hash seed.
+    if swarm:
+        from tests.simulation.swarm.simulation import run
+    else:
+        from tests.simulation.simulation import run
 
+    gc.freeze()  # the collector would take an eighth of the time
+    gc.set_threshold(50_000, 5, 5)
     if jobs == 1:
         yield from (run(seed, keep=keep) for seed in seeds)
         return

@@ -80,6 +80,7 @@ def image_of(config: bytes, reference: str, now_ns: int) -> tuple[Command, ...]:
 class Answer:
     status: int
     body: bytes
+    headers: dict[bytes, bytes] = field(default_factory=dict)
 
     @property
     def json(self) -> Any:
@@ -148,9 +149,7 @@ class Lives:
         self.number += 1
         self._gate = Gate()
         mine = self.disk
-        clock = SimulatedClock()
-        drivers = simulated_drivers(self._machine, self._gate, self._faults)
-        engine = Engine(DaemonConfig(data_root=str(mine)), drivers, HOST_PROFILE, clock, self._entropy)
+        engine = self._compose()
         began = trio.current_time()
         self._faults.spared = self._refused_in_a_row >= REFUSED_STARTS_MAX
         try:
@@ -179,6 +178,10 @@ class Lives:
             self.engine = self._app = self._requests = self._scope = None
         if self.disk != mine:
             shutil.rmtree(mine)
+
+    def _compose(self) -> Engine:
+        drivers = simulated_drivers(self._machine, self._gate, self._faults)
+        return Engine(DaemonConfig(data_root=str(self.disk)), drivers, HOST_PROFILE, SimulatedClock(), self._entropy)
 
     def die(self, *, views_lost: bool = False) -> None:
         """Kill the engine in one step, as with kill -9. views_lost: derived state was not on the disk."""
@@ -277,7 +280,7 @@ class Lives:
         self.promised[recorder.position] = recorder.seal
 
     async def _handle(self, request: _Request, app: EngineApp) -> None:
-        status, pieces, asked = 0, [], False
+        status, headers, pieces, asked = 0, {}, [], False
 
         async def receive() -> Any:
             nonlocal asked
@@ -290,12 +293,13 @@ class Lives:
             nonlocal status
             await trio.lowlevel.checkpoint()
             status = message.get("status", status)
+            headers.update(message.get("headers", ()))
             pieces.append(message.get("body", b""))
 
         try:
             await app(cast(Any, request.scope), receive, send)
             if not self._gate.shut:
                 self._promise()
-                request.answer = Answer(status, b"".join(pieces))
+                request.answer = Answer(status, b"".join(pieces), headers)
         finally:
             request.done.set()

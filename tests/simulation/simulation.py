@@ -58,8 +58,8 @@ class Outcome:
     requests: int = 0
 
 
-def run(seed: int, *, keep: Path | None = None) -> Outcome:
-    """Run one simulation. keep: where the log is copied at its end."""
+def run(seed: int, *, keep: Path | None = None, kind: Any = None) -> Outcome:
+    """Run one simulation. keep: where the log is copied at its end. kind: a class like `Simulation`, the default."""
     outcome = Outcome(seed)
     with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None, prefix="ishmael-simulation-") as root:
         steps = Steps()
@@ -70,7 +70,7 @@ def run(seed: int, *, keep: Path | None = None) -> Outcome:
         logger.propagate = False
         try:
             with determined(seed):
-                simulation = Simulation(seed, Path(root), steps, complaints, outcome)
+                simulation = (kind or Simulation)(seed, Path(root), steps, complaints, outcome)
                 trio.run(simulation.main, clock=clock, instruments=[steps])
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt):

@@ -109,8 +109,8 @@ class Manager:
         server = PeerServer(lambda: self.identity.credentials, Gate(self))
         async with contextlib.aclosing(listener), trio.open_nursery() as network:
             await network.start(self.connections.run)
-            async with self.log.running():
-                network.start_soon(server.run, listener)
+            async with self.log.running(), trio.open_nursery() as serving:
+                serving.start_soon(server.run, listener)
                 news = ClusterNews(self._context, self.log, self._news_begin)
                 async with trio.open_nursery() as nursery:
                     run_forever(nursery, "cluster news", news.run)
@@ -120,6 +120,8 @@ class Manager:
                     yield self
                     nursery.cancel_scope.cancel()
                 await self._say_goodbye()
+                await self.log.retire()
+                serving.cancel_scope.cancel()
             network.cancel_scope.cancel()
 
     async def _say_goodbye(self) -> None:

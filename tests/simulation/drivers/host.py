@@ -13,13 +13,16 @@ from engine.oci.spec import Identity
 
 
 class SimulatedHost:
+    def __init__(self, name: str = "simulated") -> None:
+        self._name = name
+
     @property
     def security(self) -> frozenset[str]:
         return self.facts().security
 
     def facts(self) -> HostFacts:
         return HostFacts(
-            name="simulated",
+            name=self._name,
             kernel_version="6.6.0",
             operating_system="Simulated",
             os_version="1",

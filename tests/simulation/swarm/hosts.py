@@ -1,0 +1,214 @@
+"""The machines of a simulated swarm: each runs the real composition, and can be frozen, killed, or lose its power.
+
+Every task knows its machine by a context variable. Disks fail per transaction here; torn writes are simulated with one
+engine (tests/simulation/disk.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shutil
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Rejected
+from engine.api.http.app import EngineApp
+from engine.api.routes import nodes, secrets, services, swarm
+from engine.config.daemon import DaemonConfig
+from engine.daemon.engine import Engine
+from engine.eventlog.fingerprint import fingerprint_of
+from engine.eventlog.log_file import LogFile
+from engine.planning.swarm import SwarmStatus
+from engine.raft.storage import ClusterRecorder
+from engine.reactors.cluster.manager import Manager
+from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
+from tests.simulation.drivers.host import SimulatedHost
+from tests.simulation.drivers.peers import SimulatedPeers, Switch
+from tests.simulation.faults import Faults, SimulatedClock
+from tests.simulation.lives import Answer, Lives
+from tests.simulation.machine import Machine
+
+CURRENT: ContextVar[Host | None] = ContextVar("host", default=None)
+
+
+class Host(Lives):
+    """One machine. down_s: how long its engine stays down after an end. disk_s: the mean time of work in a thread."""
+
+    def __init__(self, root: Path, number: int, switch: Switch, nursery: trio.Nursery) -> None:
+        self.name, self.address, self.clock = f"host{number}", f"10.9.0.{number}", SimulatedClock()
+        (root / self.name).mkdir()
+        random = Random(switch.random.random())
+        self.machine = Machine(random, nursery, self.clock.now_ns)
+        super().__init__(root / self.name, random, self.machine, Faults(random))
+        self._switch = switch
+        self.peers = SimulatedPeers(switch, self.address, self.clock)
+        self.down_s = self.disk_s = 0.0
+        self._down = trio.CancelScope()
+        self.frozen: list[trio.lowlevel.Task] | None = None
+        self.dies_at = ""
+        """`before` or `after` the next commit of the cluster's log."""
+
+    async def run(self) -> None:
+        CURRENT.set(self)
+        while not self.stopping:
+            await self._life()
+            assert not self.peers.ends, f"{self.name} has left connections open"
+            with trio.CancelScope() as self._down:
+                await trio.sleep(self.down_s)
+
+    def _compose(self) -> Engine:
+        self.peers = SimulatedPeers(self._switch, self.address, self.clock)
+        drivers = simulated_drivers(self._machine, self._gate, self._faults)
+        drivers = replace(drivers, peers=self.peers, host=SimulatedHost(self.name))
+        return Engine(DaemonConfig(data_root=str(self.disk)), drivers, HOST_PROFILE, self.clock, self._entropy)
+
+    async def ask(self, method: str, path: str, body: Any = None) -> Answer:
+        token = CURRENT.set(self)
+        try:
+            return await super().ask(method, path, body)
+        finally:
+            CURRENT.reset(token)
+
+    @property
+    def status(self) -> SwarmStatus:
+        return self.engine._reactors.swarm.status if self.engine and self.up.is_set() else SwarmStatus()
+
+    @property
+    def manager(self) -> Manager | None:
+        with contextlib.suppress(Rejected):
+            return self.engine._reactors.swarm.manager if self.engine and self.up.is_set() else None
+        return None
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def _leave(self, ways: Mapping[str, Callable[[Path, Path], object]]) -> None:
+        cluster = self.disk / "cluster"
+        self.peers.die()
+        self.thaw()
+        super()._leave(ways)
+        if cluster.exists():
+            lost = () if "views.db" in ways else ("views.db*", "*.new")
+            shutil.copytree(cluster, self.disk / "cluster", ignore=shutil.ignore_patterns("*-shm", *lost))
+
+    def cut_power(self) -> None:
+        """Files that were not synced are lost, and no connection is closed."""
+        if self._scope is not None and not self.dying:
+            self.peers.die(silently=True)
+            self.die(views_lost=True)
+            self.machine.reboot()
+
+    async def stop_in_order(self) -> None:
+        engine = self.engine
+        if engine is not None and self.up.is_set():
+            self.thaw()
+            await engine._reactors.swarm.stop()
+            if engine is self.engine:
+                self.stop()
+
+    def fill_disk(self, *, full: bool = True) -> None:
+        self._faults.disk.full = full
+
+    def freeze(self) -> None:
+        """SIGSTOP: no task of this machine runs, but its connections stay open."""
+        runner = _runner()
+        if not isinstance(runner.runq, _RunQueue):
+            runner.runq = _RunQueue(runner.runq)
+        self.frozen = self.frozen or []
+
+    def thaw(self) -> None:
+        waiting, self.frozen = self.frozen, None
+        _runner().runq.extend(waiting or ())
+
+    def heal(self) -> None:
+        self.down_s, self.disk_s, self.dies_at = 0.0, 0.0, ""
+        self.fill_disk(full=False)
+        self._down.cancel()
+        self.thaw()
+
+    def reach(self, moment: str) -> None:
+        if self.dies_at == moment:
+            self.dies_at = ""
+            self._random.choice((self.die, self.cut_power))()
+
+
+def _runner() -> Any:
+    return trio._core._run.GLOBAL_RUN_CONTEXT.runner  # type: ignore[attr-defined]
+
+
+class _RunQueue(deque[trio.lowlevel.Task]):
+    """Replaces trio's queue of runnable tasks, and holds back those of frozen machines."""
+
+    def append(self, task: trio.lowlevel.Task) -> None:
+        host = task.context.get(CURRENT)
+        if host is not None and host.frozen is not None:
+            host.frozen.append(task)
+        else:
+            super().append(task)
+
+
+class _CurrentContext:
+    """The `ApiContext` of the engine that got the request."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(CURRENT.get().engine._context, name)
+
+
+@functools.cache
+def _shared_app() -> EngineApp:
+    """All engines share one table of routes, because compiling it takes longer than the rest of a start."""
+    app = EngineApp()
+    for module in (swarm, nodes, secrets, services):
+        app.register_blueprint(module.blueprint(_CurrentContext()))
+    return app
+
+
+_fingerprint = functools.cache(fingerprint_of)
+
+
+@contextlib.contextmanager
+def on_hosts(random: Random) -> Iterator[None]:
+    """Put the threads and the cluster logs of this process on their simulated machines during the block."""
+    transaction, write = ClusterRecorder._transaction, LogFile.write
+
+    @contextlib.contextmanager
+    def faulty_transaction(self: ClusterRecorder, operation: str) -> Iterator[Any]:
+        host = CURRENT.get()
+        with transaction(self, operation) as cursor:
+            yield cursor
+            host._faults.disk.check_room()
+            host.reach("before")
+        host.reach("after")
+
+    def slow_write(self: LogFile, *arguments: Any) -> Any:
+        self._write_s = CURRENT.get().disk_s  # instead of the real time, which would not repeat
+        return write(self, *arguments)
+
+    async def in_thread(function: Any, *arguments: Any, **_: Any) -> Any:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        host = CURRENT.get()
+        if host is None or not host.disk_s:
+            return function(*arguments)
+        with trio.CancelScope(shield=True):
+            await trio.sleep(random.random() * host.disk_s)
+            result = function(*arguments)
+            await trio.sleep(random.random() * host.disk_s)
+        return result
+
+    with (
+        patch.object(ClusterRecorder, "_transaction", faulty_transaction),
+        patch.object(LogFile, "write", slow_write),
+        patch("trio.to_thread.run_sync", in_thread),
+        patch("engine.daemon.engine.create_app", lambda *_: _shared_app()),
+        patch("engine.eventlog.checkpoints.fingerprint_of", _fingerprint),
+        patch("engine.eventlog.recorder.WAL_BYTES", 0),
+    ):
+        yield

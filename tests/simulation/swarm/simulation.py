@@ -1,0 +1,198 @@
+"""One seed runs a swarm of whole engines: `python -m tests.simulation --swarm SEED`.
+
+Clients use the API of any manager, and an operator joins, promotes, demotes and rotates. Messages are delayed,
+dropped, doubled and cut off; engines are frozen, stopped, and killed at any step or around a commit; machines lose
+power; disks are slow or full; clocks differ. Then everything heals and must come to rest. Finally the clients' history
+must be linearizable, and all managers must have the same whole log and the same views.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import trio
+
+from engine.planning.swarm import LocalState
+from replay.verify import verify
+from tests.simulation import simulation
+from tests.simulation.lives import Complaints, Cut
+from tests.simulation.simulation import Outcome, Steps
+from tests.simulation.swarm.clients import Clients
+from tests.simulation.swarm.hosts import CURRENT, Host
+from tests.simulation.swarm.swarm import Refused, Swarm, must, simulated_swarm
+from tests.simulation.watchdog import free_the_stuck
+
+STUCK_S = 400.0
+SHAPES = ((3, 0, 0), (3, 0, 0), (3, 0, 0), (3, 1, 0), (3, 0, 1), (2, 1, 0), (2, 0, 1), (1, 1, 1), (5, 0, 0))
+"""Managers, workers, and engines that may join later."""
+FAULTS = (
+    "is killed", "dies before a commit", "dies after a commit", "loses its power", "is stopped", "is frozen",
+    "is frozen", "is cut off", "is cut off", "loses one link", "has a full disk", "and all others lose their power",
+)  # fmt: skip
+
+
+def run(seed: int, *, keep: Path | None = None) -> Outcome:
+    return simulation.run(seed, keep=keep, kind=SwarmSimulation)
+
+
+class SwarmSimulation:
+    _swarm: Swarm
+
+    def __init__(self, seed: int, root: Path, steps: Steps, complaints: Complaints, outcome: Outcome) -> None:
+        self._random = Random(seed)
+        self._root, self._steps, self._complaints, self._outcome = root, steps, complaints, outcome
+        self._clients = Clients()
+        self._unlock_key = ""
+        complaints.alive = lambda: (host := CURRENT.get()) is None or not host.dying
+
+    async def main(self) -> None:
+        shape, outcome = self._random.choice(SHAPES), self._outcome
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(free_the_stuck, nursery.cancel_scope, STUCK_S, outcome.wrong.append, name="watchdog")
+            try:
+                async with simulated_swarm(self._root, sum(shape), self._random) as self._swarm:
+                    await self._begin(*shape[:2])
+                    await self._suffer_and_heal()
+                    managers = self._judge()
+            finally:
+                outcome.lives = sum(host.number for host in self._swarm.hosts)
+                outcome.wrong += self._complaints.found
+            for host in managers:
+                outcome.wrong += [f"{host.name}: {one}" for one in verify(host.disk / "cluster/events.db").findings]
+            nursery.cancel_scope.cancel()
+
+    def _tell(self, words: str) -> None:
+        self._outcome.story.append(f"{trio.current_time():.3f} {words}")
+
+    async def _begin(self, managers: int, workers: int) -> None:
+        r, swarm = self._random, self._swarm
+        for host in swarm.hosts:
+            host.clock.set_by_ns = r.choice((0, 0, 1, 1700, -1700)) * 10**9
+        await swarm.found(managers, workers, AutoLockManagers=r.random() < 0.1)
+        self._unlock_key = (await must(swarm.hosts[0], "GET", "/swarm/unlockkey"))["UnlockKey"]
+        await self._clients.begin(swarm.hosts[0])
+        self._tell(f"{managers} managers and {workers} workers")
+
+    async def _suffer_and_heal(self) -> None:
+        r, swarm = self._random, self._swarm
+        swarm.switch.delay_s = r.choice((0.0, 0.002, 0.03))
+        swarm.switch.reset, swarm.switch.double = r.choice((0.0, 0.0, 0.005)), r.choice((0.0, 0.05))
+        for host in swarm.hosts:
+            host.disk_s = r.choice((0.0, 0.0, 0.01, 0.1))
+        async with trio.open_nursery() as chores:
+            chores.start_soon(self._unlock_forever)
+            async with trio.open_nursery() as requests:
+                async with trio.open_nursery() as faults:
+                    for _ in range(r.choice((20, 30, 50))):
+                        await trio.sleep(r.expovariate(5))
+                        requests.start_soon(self._request)
+                        if r.random() < 0.13:
+                            faults.start_soon(self._fault)
+                    faults.cancel_scope.cancel()
+                self._steps.at = math.inf
+                swarm.heal()
+                self._tell("healed")
+            chores.start_soon(self._remove_strangers)
+            await swarm.come_to_rest()
+            await must(self._some_manager(), "POST", "/configs/create", {"Name": "last", "Data": "eA=="})
+            await self._clients.read(self._some_manager())
+            await swarm.come_to_rest()
+            self._tell("at rest")
+            chores.cancel_scope.cancel()
+
+    def _some_manager(self) -> Host:
+        return self._random.choice([host for host in self._swarm.hosts if host.manager] or self._swarm.hosts)
+
+    async def _request(self) -> None:
+        r, swarm, clients = self._random, self._swarm, self._clients
+        host, other, role = self._some_manager(), r.choice(swarm.hosts), r.choice(("manager", "worker"))
+        verbs: dict[str, Callable[[Host], Awaitable[object]]]
+        verbs = {"read": clients.read, "write": clients.write, "create": clients.create}
+        if other.up.is_set() and not other.status.node_id and r.random() < 0.3:
+            verbs = {f"join {other.name} as {role}": partial(swarm.join, other, role.title())}
+        elif other.status.node_id and r.random() < 0.08:
+            verbs = {f"make {other.name} a {role}": partial(swarm.set_role, other.status.node_id, role)}
+        elif r.random() < 0.02:
+            verbs = {f"rotate {what}": partial(swarm.rotate, what) for what in ("root", "ManagerToken")}
+        verb = r.choice(list(verbs))
+        self._outcome.requests += 1
+        try:
+            await verbs[verb](host)
+            self._tell(f"{host.name}: {verb}")
+        except (Cut, Refused) as error:
+            self._tell(f"{host.name}: {verb}: {error!r}")
+
+    async def _fault(self) -> None:
+        r, swarm = self._random, self._swarm
+        host = r.choice((swarm.leader, None)) or r.choice(swarm.hosts)
+        fault, host.down_s = r.choice(FAULTS), r.choice((0.5, 4.0, 8.0)) * r.random()
+        self._tell(f"{host.name} {fault} for {host.down_s:.1f} s")
+        with contextlib.ExitStack() as mend:
+            match fault:
+                case "is killed":
+                    self._steps.action, self._steps.at = host.die, self._steps.count + r.randrange(100)
+                case "dies before a commit" | "dies after a commit":
+                    host.dies_at = fault.split()[1]
+                case "loses its power":
+                    host.cut_power()
+                case "and all others lose their power":
+                    for each in swarm.hosts:
+                        each.cut_power()
+                case "is stopped":
+                    with trio.CancelScope(shield=True):
+                        await host.stop_in_order()
+                case "is frozen":
+                    host.freeze()
+                    mend.callback(host.thaw)
+                case "is cut off":
+                    swarm.isolate(host, *r.sample(swarm.hosts, r.randrange(2)))
+                    mend.callback(swarm.switch.blocked.clear)
+                case "loses one link":
+                    swarm.switch.blocked.add(frozenset((host.address, r.choice(swarm.hosts).address)))
+                case "has a full disk":
+                    host.fill_disk()
+                    mend.callback(host.fill_disk, full=False)
+            await trio.sleep(host.down_s)
+
+    async def _unlock_forever(self) -> None:
+        while self._unlock_key:
+            await trio.sleep(0.5)
+            for host in self._swarm.hosts:
+                if host.status.state is LocalState.LOCKED:
+                    with contextlib.suppress(Cut):
+                        await host.ask("POST", "/swarm/unlock", {"UnlockKey": self._unlock_key})
+
+    async def _remove_strangers(self) -> None:
+        """A node that was admitted but did not get the reply stays in the list, as in Docker, until it is removed."""
+        swarm = self._swarm
+        while True:
+            await trio.sleep(1)
+            if (leader := swarm.leader) and all(host.up.is_set() for host in swarm.hosts):
+                known = {host.status.node_id for host in swarm.hosts}
+                for node_id in sorted(set(leader.manager.views.nodes.keys()) - known):
+                    with contextlib.suppress(Refused):
+                        await swarm.set_role(node_id, "worker", leader)
+                        await must(leader, "DELETE", f"/nodes/{node_id}")
+
+    def _judge(self) -> list[Host]:
+        """Return the managers."""
+        leader, wrong = self._swarm.leader.manager, self._outcome.wrong
+        application, log = leader.log.application, []
+        while more := application.read(len(log), 1000):
+            log += more
+        self._outcome.events = len(log)
+        wrong += self._clients.judge(log)
+        if [one.time_ns for one in log] != sorted(one.time_ns for one in log):
+            wrong.append("time went back")
+        managers = [host for host in self._swarm.hosts if host.manager is not None]
+        for host in managers:
+            if host.manager.log.application._recorder.seal != application._recorder.seal:
+                wrong.append(f"the log of {host.name} differs")
+            if [view.dump() for view in host.manager.views.all()] != [view.dump() for view in leader.views.all()]:
+                wrong.append(f"the views of {host.name} differ")
+        return managers

@@ -1,0 +1,129 @@
+"""A simulated swarm as its operator sees it: founding, joining, changing roles, and what "at rest" means."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import trio
+
+from engine.aggregates.node import NodeStatus
+from engine.aggregates.values.cluster import Role
+from engine.planning.swarm import LocalState
+from tests.simulation.drivers.peers import Switch
+from tests.simulation.swarm.hosts import Host, on_hosts
+
+REST_S_MAX = 90.0
+SPEC = {"Raft": {"SnapshotInterval": 16, "LogEntriesForSlowFollowers": 1}, "Dispatcher": {"HeartbeatPeriod": 2 * 10**9}}
+
+
+class Refused(Exception):
+    """A request was answered with an error."""
+
+
+async def must(host: Host, method: str, path: str, body: Any = None) -> Any:
+    """Return the JSON of the response. Raises Refused and Cut."""
+    answer = await host.ask(method, path, body)
+    if answer.status >= 400:
+        raise Refused(f"{method} {path}: {answer.status} {answer.json['message']}")
+    return answer.json
+
+
+class Swarm:
+    def __init__(self, switch: Switch, hosts: list[Host]) -> None:
+        self.switch, self.hosts = switch, hosts
+
+    @property
+    def leader(self) -> Host | None:
+        """The one with the highest term, if several believe that they lead."""
+        leading = [host for host in self.hosts if host.manager is not None and host.manager.log.node.may_decide]
+        return max(leading, key=lambda host: host.manager.log.node.term, default=None)
+
+    async def found(self, managers: int, workers: int = 0, **options: Any) -> None:
+        first = self.hosts[0]
+        await must(first, "POST", "/swarm/init", {**addresses(first), "Spec": SPEC, **options})
+        for number, host in enumerate(self.hosts[1 : managers + workers], 1):
+            await self.join(host, "Manager" if number < managers else "Worker", first)
+
+    async def join(self, host: Host, role: str, by: Host, token: str = "") -> None:
+        token = token or (await must(by, "GET", "/swarm"))["JoinTokens"][role]
+        await must(host, "POST", "/swarm/join", {**addresses(host), "RemoteAddrs": [by.address], "JoinToken": token})
+
+    async def set_role(self, node_id: str, role: str, by: Host) -> None:
+        node = await must(by, "GET", f"/nodes/{node_id}")
+        path = f"/nodes/{node_id}/update?version={node['Version']['Index']}"
+        await must(by, "POST", path, {**node["Spec"], "Role": role})
+
+    async def rotate(self, what: str, by: Host) -> None:
+        """what: `root`, `WorkerToken`, `ManagerToken` or `ManagerUnlockKey`."""
+        cluster = await must(by, "GET", "/swarm")
+        version, spec = cluster["Version"]["Index"], cluster["Spec"]
+        if what == "root":
+            spec["CAConfig"]["ForceRotate"] = version
+        await must(by, "POST", f"/swarm/update?version={version}&rotate{what}=1", spec)
+
+    def isolate(self, *side: Host) -> None:
+        pairs = ((one, other) for one in side for other in self.hosts if other not in side)
+        self.switch.blocked = {frozenset((one.address, other.address)) for one, other in pairs}
+
+    def heal(self) -> None:
+        self.switch.heal()
+        for host in self.hosts:
+            host.heal()
+
+    async def come_to_rest(self, *without: Host) -> None:
+        deadline = trio.current_time() + REST_S_MAX
+        while unrest := list(self._unrest([host for host in self.hosts if host not in without])):
+            assert trio.current_time() < deadline, f"not at rest: {unrest}"
+            await trio.sleep(0.2)
+
+    def _unrest(self, hosts: list[Host]) -> Iterator[str]:
+        if self.leader not in hosts or not all(host.up.is_set() for host in hosts):
+            yield f"there is no leader, or an engine is down: {[host.status for host in hosts]}"
+            return
+        leader = self.leader.manager
+        if leader.cluster.next_root is not None:
+            yield "the root is being rotated"
+        if set(leader.log.node.configuration.members) != {node.peer for node in leader.views.nodes if node.peer}:
+            yield "Raft's members are not the managers"
+        for host in (host for host in hosts if host.status.node_id):
+            status, node, own = host.status, leader.views.nodes.get(host.status.node_id), host.manager
+            if status.state is not LocalState.ACTIVE or status.error or node is None:
+                yield f"{host.name} is {status.state.value}: {status.error}"
+            elif node.status is not NodeStatus.READY or (node.spec.role is Role.MANAGER) != status.manages:
+                yield f"{host.name} is {node.status.value}, and should be a ready {node.spec.role.value}"
+            elif own is None and (host.disk / "cluster/events.db").exists():
+                yield f"{host.name} is a worker and has the log"
+            elif own is not None and (own.log.application.position, own.log.leader, own.log.id) != (
+                leader.log.application._recorder.tail.position, leader.log.id, node.peer,
+            ):  # fmt: skip
+                yield f"{host.name} is behind"
+
+
+def addresses(host: Host) -> dict[str, str]:
+    return {"ListenAddr": f"{host.address}:2377", "AdvertiseAddr": host.address}
+
+
+@contextlib.asynccontextmanager
+async def simulated_swarm(root: Path, size: int, random: Random) -> AsyncIterator[Swarm]:
+    """Run engines that are in no swarm yet. Needs a virtual clock and `determined`."""
+    with on_hosts(random):
+        async with trio.open_nursery() as machines:
+            switch = Switch(random)
+            swarm = Swarm(switch, [Host(root, number, switch, machines) for number in range(1, size + 1)])
+            try:
+                async with trio.open_nursery() as engines:
+                    for host in swarm.hosts:
+                        engines.start_soon(host.run, name=host.name)
+                    try:
+                        yield swarm
+                    finally:
+                        swarm.heal()
+                        engines.cancel_scope.cancel()
+            finally:
+                for host in swarm.hosts:
+                    host.machine.close()
+                machines.cancel_scope.cancel()
