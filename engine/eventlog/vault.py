@@ -18,17 +18,17 @@ from typing import Any
 
 import msgspec
 import trio
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
+from engine.eventlog.aes_gcm import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
 from engine.eventlog.sqlite import create_private, translated
 
-KEY_BYTES = 32
-NONCE_BYTES = 12
 CACHED_KEYS_MAX = 4096
+STOCK = 32
+"""How many keys of future containers are written together."""
 INLINE_S_MAX = 0.003
 
 _LOGGER = logging.getLogger("ishmael.keys")
@@ -45,6 +45,7 @@ class Vault:
         self._keys: dict[str, bytes] = {}
         self._unsaved: dict[str, bytes] = {}
         self._doomed: set[str] = set()
+        self._stock: list[str] = []
         self._save_s = 0.0
         self._connection: sqlite3.Connection | None = None
         self.damage = ""
@@ -69,18 +70,33 @@ class Vault:
         """Encrypt with the owner's key, which is created on first use. Concurrent callers share one write. Raises
         PortError if a new key cannot be stored."""
         while (key := self._key(owner)) is None:
-            self._unsaved.setdefault(owner, self._entropy.token(KEY_BYTES))
-            try:
-                await trio.lowlevel.checkpoint()  # Lets concurrent callers add their keys to this write.
-                async with self._lock:
-                    if owner in self._unsaved:
-                        await self._save_new_keys()
-            except BaseException:
-                # No caller waits for this key any more. If it were saved later, it would be a key without values.
-                self._unsaved.pop(owner, None)
-                raise
+            await self._make_keys(owner)
         nonce = self._entropy.token(NONCE_BYTES)
-        return EncryptedValue(owner=owner, box=nonce + AESGCM(key).encrypt(nonce, value, owner.encode()))
+        return EncryptedValue(owner=owner, box=nonce + encrypt(key, nonce, value, owner.encode()))
+
+    async def new_container_id(self) -> ContainerID:
+        """Return a random id whose key is on disk already, so that most creations need no write here. The caller erases
+        the key if no container gets the id. The next start erases the rest of the stock, as keys without a container.
+        Raises PortError."""
+        if not self._stock:
+            owners = [f"container:{self._entropy.hex_id()}" for _ in range(STOCK)]
+            await self._make_keys(*owners)
+            self._stock += owners
+        return ContainerID(self._stock.pop().removeprefix("container:"))
+
+    async def _make_keys(self, *owners: str) -> None:
+        for owner in owners:
+            self._unsaved.setdefault(owner, self._entropy.token(KEY_BYTES))
+        try:
+            await trio.lowlevel.checkpoint()  # Lets concurrent callers add their keys to this write.
+            async with self._lock:
+                if owners[0] in self._unsaved:
+                    await self._save_new_keys()
+        except BaseException:
+            # No caller waits for these keys any more. If they were saved later, they would be keys without values.
+            for owner in owners:
+                self._unsaved.pop(owner, None)
+            raise
 
     def open(self, sealed: EncryptedValue) -> bytes:
         """Decrypt. Raises PortError NOT_FOUND if the key was erased, SYSTEM if the value was changed."""
@@ -89,8 +105,8 @@ class Vault:
             raise PortError("open a sealed value", f"the key of {sealed.owner} is erased", fault=Fault.NOT_FOUND)
         nonce, text = sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:]
         try:
-            return AESGCM(key).decrypt(nonce, text, sealed.owner.encode())
-        except (InvalidTag, ValueError) as error:
+            return decrypt(key, nonce, text, sealed.owner.encode())
+        except ValueError as error:
             raise PortError("open a sealed value", f"a sealed value of {sealed.owner} is damaged") from error
 
     async def erase(self, *owners: str) -> None:
@@ -111,8 +127,8 @@ class Vault:
                 self._keys.pop(owner, None)
 
     def owners(self) -> tuple[str, ...]:
-        """Return all owners that have a key, in no particular order."""
-        return tuple(row[0] for row in self._read("SELECT owner FROM keys"))
+        """Return all owners that have a key, in no particular order. The stock has no owners yet."""
+        return tuple(row[0] for row in self._read("SELECT owner FROM keys") if row[0] not in self._stock)
 
     def _key(self, owner: str) -> bytes | None:
         key = self._keys.get(owner)

@@ -133,3 +133,14 @@ async def test_keys_are_private_to_their_owner(tmp_path: Path) -> None:
         await keys.seal(OWNER, b"one")
         for path in tmp_path.iterdir():
             assert os.stat(path).st_mode & 0o077 == 0
+
+
+async def test_a_key_from_the_stock_is_on_disk_before_it_is_used(tmp_path: Path) -> None:
+    async with Vault(tmp_path / "keys.db", SystemEntropy()).running() as keys:
+        owners = [f"container:{await keys.new_container_id()}" for _ in range(3)]
+        written = keys._opened.total_changes
+        sealed = await keys.seal(owners[-1], b"PASSWORD=1")
+        assert (sorted(keys.owners()), keys._opened.total_changes) == (sorted(owners), written)
+        async with Vault(tmp_path / "keys.db", SystemEntropy()).running() as after_a_crash:
+            assert after_a_crash.open(sealed) == b"PASSWORD=1"
+            assert f"container:{await after_a_crash.new_container_id()}" not in {*owners, *keys._stock}

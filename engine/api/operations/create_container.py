@@ -20,7 +20,7 @@ from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.image import ImageState
 from engine.aggregates.refusal import CREATE_CONTAINER, Refusal
 from engine.aggregates.values.config import ContainerConfig, HostConfig, NetworkingConfig
-from engine.aggregates.values.ids import ContainerID, VolumeName, short
+from engine.aggregates.values.ids import VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.platform import fallbacks
 from engine.aggregates.values.platform import parse as parse_platform
@@ -31,7 +31,7 @@ from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
 from engine.errors import PortError
 from engine.planning import random_names, transactions
-from engine.planning.containers import NewContainers, Request, checked_name, volumes_of
+from engine.planning.containers import NewContainers, Plan, Request, checked_name, volumes_of
 from engine.printable import is_secret
 
 PLATFORM_SINCE = (1, 41)
@@ -73,7 +73,6 @@ class Creation:
 
     async def _create(self, name: str, platform: str, cause: Cause) -> Created:
         context = self._context
-        container_id = ContainerID(context.entropy.hex_id())
         if name:
             name = checked_name(name)
         request = self._request()
@@ -92,25 +91,30 @@ class Creation:
             raise
         image_config = await context.images.config_of(image)
         config = merge(request.config, image_config.config)
-        plan = planning.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
+        container_id = await context.vault.new_container_id()
+        try:
+            plan = planning.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
+            command = await self._command(plan)
+            await self._append(command, cause)
+        except (Rejected, PortError):
+            await context.vault.erase(f"container:{container_id}")  # because the container was not created
+            raise
+        await self._volumes_ready(command)
+        return Created(id=container_id, warnings=tuple(self._warnings))
+
+    async def _command(self, plan: Plan) -> CreateContainer:
+        """Complete the plan's command with what the machine and the vault have to add."""
+        context = self._context
         self._warnings += plan.warnings
         command = replace(plan.command, mounts=create_versions.points_of(plan.command.mounts, self._api_version))
         for point in command.mounts:
             if point.type == "bind" and not point.create_source:
                 await context.ports.host_paths.ensure(point.source, create=False)
         command = replace(command, fills=any(self._may_fill(command, point) for point in command.mounts))
-        env = None
-        if plan.env:
-            env = await context.vault.seal(f"container:{container_id}", msgspec.json.encode(plan.env))
-            command = replace(command, env=env)
-        try:
-            await self._append(command, cause)
-        except (Rejected, PortError):
-            if env is not None:
-                await context.vault.erase(env.owner)  # erase the key, because the container was not created
-            raise
-        await self._volumes_ready(command)
-        return Created(id=container_id, warnings=tuple(self._warnings))
+        if not plan.env:
+            return command
+        env = await context.vault.seal(f"container:{command.container_id}", msgspec.json.encode(plan.env))
+        return replace(command, env=env)
 
     def _may_fill(self, command: CreateContainer, point: MountPoint) -> bool:
         """Whether a volume may have to be filled from the image. Most need not, which saves a second commit."""
