@@ -48,11 +48,9 @@ class EventCodec:
             if known is not event_type:
                 raise ValueError(f"{known!r} and {event_type!r} are both stored as {event_type.NAME!r}")
         self._topics = {event_type: topic_of(event_type) for event_type in self._types.values()}
-        # One typed decoder per event decodes envelope and event in one pass, without a dict in between.
-        self._decoders: dict[str, msgspec.msgpack.Decoder[tuple[int, str, str, str, Event]]] = {
-            topic: msgspec.msgpack.Decoder(GenericAlias(tuple, (int, str, str, str, event_type)))
-            for event_type, topic in self._topics.items()
-        }
+        self._current = {topic: event_type for event_type, topic in self._topics.items()}
+        self._decoders: dict[str, msgspec.msgpack.Decoder[tuple[int, str, str, str, Event]]] = {}
+        """Made at first use. Each decodes envelope and event in one pass, without a dict in between."""
         self._upcasters = upcasters
 
     @property
@@ -75,6 +73,9 @@ class EventCodec:
     def decode(self, topic: str, state: bytes) -> tuple[int, Cause, Event]:
         """Return (time_ns, cause, event). Raises LogError."""
         decoder = self._decoders.get(topic)
+        if decoder is None and topic in self._current:
+            envelope = GenericAlias(tuple, (int, str, str, str, self._current[topic]))
+            decoder = self._decoders[topic] = msgspec.msgpack.Decoder(envelope)
         try:
             if decoder is not None:
                 time_ns, actor, correlation, causation, event = decoder.decode(state)

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-import sqlite_utils
 
 from engine.projections.base import Projection
 
@@ -64,6 +63,8 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
 _VIEWS = {"name": str, "position": int, "seal": bytes, "fingerprint": str, "data": bytes, "digest": bytes}
 _SNAPSHOTS = {"stream": str, "version": int, "fingerprint": str, "data": bytes, "digest": bytes}
 _HEAD = {"id": int, "position": int, "seal": bytes}
+_TABLES = {"views": _VIEWS, "state_snapshots": _SNAPSHOTS, "head": _HEAD}
+"""The first column of each is its key."""
 
 
 class ViewStore:
@@ -72,8 +73,8 @@ class ViewStore:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._key = b""
-        self._database: sqlite_utils.Database | None = None
-        self._reader: sqlite_utils.Database | None = None
+        self._database: sqlite3.Connection | None = None
+        self._reader: sqlite3.Connection | None = None
         self._snapshotted: set[str] = set()
         """Streams that have a snapshot. Most have none, and this set avoids a query for each new stream."""
 
@@ -88,7 +89,7 @@ class ViewStore:
     def close(self) -> None:
         for database in (self._database, self._reader):
             if database is not None:
-                database.conn.close()
+                database.close()
         self._database = self._reader = None
 
     def views(self) -> dict[str, ProjectionCheckpoint]:
@@ -131,7 +132,7 @@ class ViewStore:
             snapshots.append((stream, fold.version, fold.fingerprint, data, self._digest(stream, fold.version, data)))
         ended = [(stream,) for stream in checkpoint.ended]
         self._snapshotted.update(checkpoint.snapshots)
-        with self._opened.conn as transaction:
+        with self._opened as transaction:
             transaction.executemany("INSERT OR REPLACE INTO views VALUES (?,?,?,?,?,?)", views)
             transaction.executemany("INSERT OR REPLACE INTO state_snapshots VALUES (?,?,?,?,?)", snapshots)
             transaction.executemany("DELETE FROM state_snapshots WHERE stream=?", ended)
@@ -144,7 +145,7 @@ class ViewStore:
         self._open()
 
     @property
-    def _opened(self) -> sqlite_utils.Database:
+    def _opened(self) -> sqlite3.Connection:
         assert self._database is not None, "the view store is not open"
         return self._database
 
@@ -154,13 +155,11 @@ class ViewStore:
         self._key = _load_key(self._path.with_suffix(".key"))
         database = self._connect()
         try:
-            database.table("views").create(_VIEWS, pk="name", if_not_exists=True)
-            database.table("state_snapshots").create(_SNAPSHOTS, pk="stream", if_not_exists=True)
-            database.table("head").create(_HEAD, pk="id", if_not_exists=True)
+            _create_tables(database)
             # The event loop reads snapshots while a thread writes. Each has its own connection, so neither waits.
             self._reader = self._connect()
         except BaseException:
-            database.conn.close()
+            database.close()
             raise
         self._database = database
         self._snapshotted = {row["stream"] for row in self._query("SELECT stream FROM state_snapshots")}
@@ -168,7 +167,7 @@ class ViewStore:
     def _digest(self, name: str, position: int, data: bytes) -> bytes:
         return hmac.digest(self._key, b"%s\0%d\0" % (name.encode(), position) + data, "sha256")
 
-    def _connect(self) -> sqlite_utils.Database:
+    def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(self._path, check_same_thread=False)
         try:
             # views.db can be rebuilt from the log, so commits need not wait for the disk.
@@ -177,7 +176,8 @@ class ViewStore:
         except BaseException:
             connection.close()
             raise
-        return sqlite_utils.Database(connection)
+        connection.row_factory = sqlite3.Row
+        return connection
 
     def _discard(self) -> None:
         self.close()
@@ -188,10 +188,19 @@ class ViewStore:
         try:
             reader = self._reader
             assert reader is not None, "the view store is not open"
-            return list(reader.query(statement, parameters))
+            return [dict(row) for row in reader.execute(statement, parameters)]
         except sqlite3.DatabaseError:
             self.clear()
             return []
+
+
+def _create_tables(connection: sqlite3.Connection) -> None:
+    present = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
+    for name, columns in _TABLES.items():
+        if name not in present:
+            import sqlite_utils  # here, because it would add 50 ms and 2 MiB to every start
+
+            sqlite_utils.Database(connection).table(name).create(columns, pk=next(iter(columns)))
 
 
 def _is_whole(row: Mapping[str, object], columns: Mapping[str, type]) -> bool:
