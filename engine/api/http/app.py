@@ -14,6 +14,7 @@ import trio
 from hypercorn.typing import ASGIReceiveCallable, ASGISendCallable
 from quart import Response
 from quart.ctx import RequestContext
+from quart.routing import QuartRule
 from quart.typing import ResponseTypes
 from quart.wrappers.base import BaseRequestWebsocket
 from quart_trio import QuartTrio
@@ -32,14 +33,20 @@ Middleware = Callable[[EngineRequest, Route], Awaitable[Response]]
 
 
 class RequestTasks(TrioASGIHTTPConnection):
-    """One request: its route and the task that receives its body run in one nursery, which ends when either ends."""
+    """One request. Its nursery ends with the response, or when the client disconnects."""
 
     async def __call__(self, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         request = cast(EngineRequest, self._create_request_from_scope(send))
         async with trio.open_nursery() as nursery:
             request.nursery = nursery
-            nursery.start_soon(self.handle_messages, nursery, request, receive)
-            nursery.start_soon(self.handle_request, nursery, request, send)
+            take_whole = request.state.get("take_whole")
+            whole = take_whole(nursery.cancel_scope.cancel) if take_whole is not None else None
+            if whole is None:
+                nursery.start_soon(self.handle_messages, nursery, request, receive)
+            else:
+                request.body.append(whole)
+                request.body.set_complete()
+            await self.handle_request(nursery, request, send)
 
     async def handle_messages(  # type: ignore[override]  # quart-trio adds the nursery in front
         self, nursery: trio.Nursery, request: EngineRequest, receive: ASGIReceiveCallable
@@ -54,7 +61,16 @@ class RequestTasks(TrioASGIHTTPConnection):
         nursery.cancel_scope.cancel()
 
 
+class _Rule(QuartRule):
+    """Werkzeug compiles two functions for `url_for` with each rule, which would take a tenth of the engine's start.
+    Here they are compiled when they are called."""
+
+    def _compile_builder(self, append_unknown: bool = True) -> Callable[..., tuple[str, str]]:
+        return lambda rule, **values: QuartRule._compile_builder(rule, append_unknown)(rule, **values)
+
+
 class EngineApp(QuartTrio):
+    url_rule_class = _Rule  # type: ignore[assignment]  # as Quart itself does
     asgi_http_class = RequestTasks
     request_class = EngineRequest
     past: Callable[[EngineRequest], Awaitable[Response]] | None = None
@@ -115,7 +131,8 @@ class EngineApp(QuartTrio):
             return empty(200)  # any path (API-16)
         if self.refusal and request.method not in ("GET", "HEAD"):
             raise Rejected(Reason.UNAVAILABLE, self.refusal)
-        if self.past is not None and "at" in request.args:
+        if self.past is not None and request.query_string and "at" in request.args:
+            state.pop("offer_repeat", None)  # `10m` is another moment each time
             return await self.past(request)
         return None
 
@@ -128,8 +145,10 @@ async def _through(middleware: Middleware, route: Route) -> Response:
 
 
 async def _with_common_headers(response: Response) -> Response:
+    present = set(response.headers.keys())
     for name, value in versions.COMMON_HEADERS.items():
-        response.headers.setdefault(name, value)
+        if name not in present:
+            response.headers.add(name, value)
     return response
 
 

@@ -73,10 +73,14 @@ class Connection:
 
     async def _read_data(self) -> None:
         with self._read_scope:
-            while True:
+            while self._stream.socket.fileno() >= 0:
                 try:
-                    data = await self._stream.receive_some(READ_BYTES)
-                except (trio.ClosedResourceError, trio.BrokenResourceError):
+                    # Clients wait for each response, so `receive_some` would begin with a read that fails.
+                    await trio.lowlevel.wait_readable(self._stream.socket)
+                    data = os.read(self._stream.socket.fileno(), READ_BYTES)
+                except BlockingIOError:
+                    continue
+                except (trio.ClosedResourceError, OSError):
                     break
                 if not data:
                     await self._end_of_input()
@@ -84,12 +88,12 @@ class Connection:
                 if self._protocols.takes_a_body:
                     data = await self._gather(data)
                 if not self._lingering:
-                    await self._protocols.handle(bytes(data))
+                    await self._protocols.handle(data)
             await self._protocols.client_left()
         if self._released is not None:
             await self._released.wait()
 
-    async def _gather(self, first: bytes | bytearray) -> bytes:
+    async def _gather(self, first: bytes) -> bytes:
         """Read more of a body, as long as it arrives without a pause."""
         self._gathered += first
         fd = self._stream.socket.fileno()

@@ -38,9 +38,12 @@ from hypercorn.utils import parse_socket_addr
 
 from engine.api.http.app import EngineApp
 from engine.api.http.errors import log_interruption
+from engine.api.http.repeats import REQUEST_BYTES_MAX, Render, Repeats, http_date
 from engine.errors import Fault, PortError
 
 _ABSOLUTE = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
+_ANNOUNCING = frozenset({b"content-length", b"transfer-encoding", b"expect", b"upgrade"})
+"""Headers after which more than the next request may follow."""
 INBOX_BYTES_MAX = 1 << 18
 HEAD_BYTES_MAX = 1 << 20
 """As in net/http: one header can have the credentials of many registries."""
@@ -77,6 +80,7 @@ class Server:
 
     def __init__(self, app: EngineApp) -> None:
         self.app, self.config, self.context = ASGIWrapper(app), hypercorn_config(), WorkerContext(None)
+        self.repeats, self.is_open_to = Repeats(), app.is_open_to
 
     @property
     def closing(self) -> bool:
@@ -92,14 +96,14 @@ class HttpProtocols:
 
     def __init__(self, server: Server, client: Client, sock: Any, nursery: trio.Nursery, state: dict[str, Any]) -> None:
         """nursery: runs the requests. state: data about the client, for each request."""
-        self._client = client
+        self._server, self._client, self._peer = server, client, state["peer"]
         self._nursery = nursery
         peer = parse_socket_addr(sock.family, sock.getpeername())
         own = parse_socket_addr(sock.family, sock.getsockname())
         shared = (server.app, server.config, server.context, RequestRunner(nursery), ConnectionState(state))
         end = (False, peer, own, self._take)
         self._protocol = ProtocolWrapper(*shared, *end, "http/1.1")
-        self._protocol.protocol = EngineProtocol(*shared, *end)
+        self._protocol.protocol = EngineProtocol(server.repeats, *shared, *end)
 
     @property
     def _http1(self) -> EngineProtocol | None:
@@ -112,6 +116,14 @@ class HttpProtocols:
         return self._http1 is not None and self._http1.connection.their_state is h11.SEND_BODY
 
     async def handle(self, data: bytes) -> None:
+        http1, server = self._http1, self._server
+        if http1 is not None and http1.is_between_requests and server.is_open_to(self._peer):
+            if answer := server.repeats.answer(data):
+                await self._client.rest(idle=False)
+                await self._client.send(answer)
+                await self._client.rest(idle=True)
+                return
+            http1.alone = data if len(data) <= REQUEST_BYTES_MAX else b""
         await self._protocol.handle(RawData(data))
 
     async def client_left(self) -> None:
@@ -149,10 +161,12 @@ class Inbox:
         self._disconnected = False
         self._finished = False
         self._changed = trio.Event()
+        self._on_disconnect: Callable[[], None] = lambda: None
 
     async def put(self, message: ASGIReceiveEvent) -> None:
         if message["type"] == "http.disconnect":
             self._disconnected = True
+            self._on_disconnect()
         else:
             while self._bytes > INBOX_BYTES_MAX and not (self._finished or self._disconnected):
                 await self._changed.wait()
@@ -171,6 +185,15 @@ class Inbox:
         self._bytes -= len(cast(dict[str, Any], message).get("body", b""))
         self._wake()
         return message
+
+    def take_whole(self, on_disconnect: Callable[[], None]) -> bytes | None:
+        """Return the body if all of it has arrived, else None. Then no task has to wait in `take`, and a disconnect
+        calls `on_disconnect`."""
+        parts = cast(deque[dict[str, Any]], self._messages)
+        if self._disconnected or not parts or parts[-1]["more_body"]:
+            return None
+        self._on_disconnect = on_disconnect
+        return b"".join(part["body"] for part in parts)
 
     def finish(self) -> None:
         self._finished = True
@@ -198,6 +221,7 @@ class RequestRunner(TaskGroup):
         send: Callable[[ASGISendEvent | None], Awaitable[None]],
     ) -> Callable[[ASGIReceiveEvent], Awaitable[None]]:
         inbox = Inbox()
+        scope["state"] = ConnectionState({**scope["state"], "take_whole": inbox.take_whole})
         self._requests.start_soon(self._run_app, app, scope, inbox, send)
         return inbox.put
 
@@ -244,20 +268,39 @@ class EngineProtocol(H11Protocol):
     _doubtful = False
     """Whether the request gave its length in two ways, so that another program may see its end elsewhere."""
 
-    def __init__(self, *arguments: Any) -> None:
+    alone = b""
+    """The data that is being handled, if no other data was waiting before it."""
+    _offered: tuple[bytes, Render, bool] | None = None
+    """What `Repeats` learns if the current request succeeds."""
+
+    def __init__(self, repeats: Repeats, *arguments: Any) -> None:
         super().__init__(*arguments)
+        self._repeats = repeats
         self._next = _NextRequest()
         self._reading = trio.Lock()
         self.can_read = cast(Any, self._next)
+
+    @property
+    def is_between_requests(self) -> bool:
+        connection = self.connection
+        idle = self.stream is None and connection.their_state is connection.our_state is h11.IDLE
+        return idle and not connection.trailing_data[0]
 
     async def handle(self, event: Event) -> None:
         if not isinstance(event, RawData):
             await super().handle(event)
             return
-        async with self._reading:
+        if self._reading.locked():
+            await self._reading.acquire()
+        else:
+            self._reading.acquire_nowait()  # saves a turn of the event loop
+        try:
             with suppress(_Paused):
                 await super().handle(event)
                 return
+        finally:
+            self.alone = b""
+            self._reading.release()
         if len(self.connection.trailing_data[0]) > BEHIND_BYTES_MAX:
             await self._next.free.wait()
 
@@ -281,13 +324,16 @@ class EngineProtocol(H11Protocol):
             await super().stream_send(event)
 
     async def _send_head(self, event: ResponseEvent) -> None:
-        fields = [*event.headers, *self.config.response_headers("h11")]
+        fields = [*event.headers, (b"date", http_date())]
         if self._doubtful:  # RFC 9112, 6.3: what follows such a request cannot be trusted
             fields.append((b"connection", b"close"))
         # Capitalised as by Go, because scripts grep for that
         headers = [(name.title(), value) for name, value in fields]
         reason = http.client.responses.get(event.status_code, "").encode()
         head = self._encode(h11.Response(status_code=event.status_code, headers=headers, reason=reason))
+        if self._offered is not None and event.status_code == 200 and self.connection.their_state is h11.DONE:
+            request, render, has_body = self._offered
+            self._repeats.learn(request, headers, render, has_body=has_body)
         if any(name.lower() == b"content-length" for name, _ in event.headers):
             self._head = head
         else:
@@ -313,11 +359,22 @@ class EngineProtocol(H11Protocol):
                 http_version=request.http_version.decode(),
                 method=request.method.decode("ascii").upper(),
                 raw_path=origin_form(request.target),
-                state=self.connection_state,
+                state=self._state_of(request),
             )
         )
         self.keep_alive_requests += 1
         await self.context.mark_request()
+
+    def _state_of(self, request: h11.Request) -> ConnectionState:
+        """A request may be repeated if it arrived in one piece, with nothing before or after it."""
+        alone, self.alone, self._offered = self.alone, b"", None
+        if not alone or self.connection.trailing_data[0] or any(name in _ANNOUNCING for name, _ in request.headers):
+            return self.connection_state
+
+        def offer(render: Render) -> None:
+            self._offered = alone, render, request.method != b"HEAD"
+
+        return ConnectionState({**self.connection_state, "offer_repeat": offer})
 
     async def _check_protocol(self, event: h11.Request) -> None:
         if event.method == b"PRI" and event.target == b"*" and event.http_version == b"2.0":

@@ -9,8 +9,13 @@ JSON = "application/json"
 
 
 def json_response(value: object, status: int = 200) -> Response:
-    """Return a typed value (or plain data) as Docker's JSON, with its newline."""
-    return Response(msgspec.json.encode(value) + b"\n", status, content_type=JSON)
+    """Return a typed value (or plain data) as Docker's JSON."""
+    return Response(json_body(value), status, content_type=JSON)
+
+
+def json_body(value: object) -> bytes:
+    """Docker's JSON ends with a newline."""
+    return msgspec.json.encode(value) + b"\n"
 
 
 def empty(status: int = 204) -> Response:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from msgspec.json import encode as json_encode
@@ -9,8 +10,10 @@ from quart import Blueprint, Response
 
 from engine.aggregates.container.state import ContainerState
 from engine.api.context import ApiContext
+from engine.api.http.repeats import Rendered, repeatable
 from engine.api.http.request import current_request
-from engine.api.http.responses import json_response
+from engine.api.http.responses import json_body, json_response
+from engine.api.http.versions import ApiVersion
 from engine.api.params import Query
 from engine.api.shapes import containers as shapes
 from engine.api.shapes.container_filters import ContainerFilter
@@ -25,13 +28,21 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.get("/containers/json")
     async def listing() -> Response:
         request = current_request()
-        body = await reads.listing(Query.of(request), request.api_version)
-        return Response(body, content_type="application/json")
+        query, version = Query.of(request), request.api_version
+        if query.flag("size"):
+            return Response(await reads.sized_listing(query, version), content_type="application/json")
+        if query.filters() or (query.integer("limit") or 0) > 0:
+            return repeatable(partial(reads.listing, query, version))
+        return repeatable(partial(reads.plain_listing, version, everything=query.flag("all")))
 
     @routes.get("/containers/<path:name>/json")
     async def inspect(name: str) -> Response:
         request = current_request()
-        return json_response(await reads.inspect(name, Query.of(request), request.api_version))
+        find, version = partial(context.views.containers.find, name), request.api_version
+        if Query.of(request).flag("size"):
+            state = find()
+            return json_response(reads.inspect(state, version) | await reads.sizes(state))
+        return repeatable(Rendered(lambda: reads.shown(find()), lambda: json_body(reads.inspect(find(), version))))
 
     return routes
 
@@ -43,34 +54,44 @@ class _Reads:
         self._context = context
         self._rows = ContainerRows(context.views)
 
-    async def listing(self, query: Query, api_version: tuple[int, int]) -> bytes:
-        """Return `docker ps` as JSON, newest first. `limit` counts containers of any state."""
+    def plain_listing(self, api_version: ApiVersion, *, everything: bool) -> bytes:
+        return self._rows.listing(self._context.clock.now_ns(), api_version, everything=everything)
+
+    def listing(self, query: Query, api_version: ApiVersion) -> bytes:
+        return b"[" + b",".join(row for _, row in self._chosen(query, api_version)) + b"]\n"
+
+    async def sized_listing(self, query: Query, api_version: ApiVersion) -> bytes:
+        rows = []
+        for state, row in self._chosen(query, api_version):
+            sizes = {name: size for name, size in (await self.sizes(state)).items() if size}
+            rows.append(row[:-1] + b"," + json_encode(sizes)[1:] if sizes else row)
+        return b"[" + b",".join(rows) + b"]\n"
+
+    def _chosen(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, bytes]]:
+        """Return the rows of `docker ps` as JSON, newest first. `limit` counts containers of any state."""
         views = self._context.views
         limit = query.integer("limit") or 0
         wanted = ContainerFilter(query.filters(), views)
         everything = query.flag("all") or limit > 0 or wanted.names_states
         now_ns = self._context.clock.now_ns()
-        sized = query.flag("size")
-        if wanted.empty and not sized and limit <= 0:
-            return self._rows.listing(now_ns, api_version, everything=everything)
-        rows: list[bytes] = []
+        chosen = []
         for state in views.containers.newest_first():
-            if not (everything or shapes.counts_as_running(state)) or not wanted.accepts(state):
-                continue
-            row = self._rows.row(state, now_ns, api_version)
-            if sized:
-                sizes = {name: size for name, size in (await self._sizes(state)).items() if size}
-                row = row[:-1] + b"," + json_encode(sizes)[1:] if sizes else row
-            rows.append(row)
-            if 0 < limit <= len(rows):
-                break
+            if (everything or shapes.counts_as_running(state)) and wanted.accepts(state):
+                chosen.append((state, self._rows.row(state, now_ns, api_version)))
+                if len(chosen) == limit:
+                    break
         self._rows.keep_only(len(views.containers))
-        return b"[" + b",".join(rows) + b"]\n"
+        return chosen
 
-    async def inspect(self, name: str, query: Query, api_version: tuple[int, int]) -> dict[str, Any]:
+    def shown(self, state: ContainerState) -> object:
+        """Return everything that `inspect` reads and that can change."""
+        context, views = self._context, self._context.views
+        probes, execs = tuple(context.recent_health(state)), tuple(views.execs.of(state.container_id))
+        return state, probes, execs, views.networks.revision, self._links(state), context.config
+
+    def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
-        state = context.views.containers.find(name)
-        document = shapes.inspection(
+        return shapes.inspection(
             state,
             env=open_strings(context.vault, state.env),
             probes=context.recent_health(state),
@@ -84,9 +105,6 @@ class _Reads:
             apparmor="apparmor" in context.host.security,
             api_version=api_version,
         )
-        if query.flag("size"):
-            document |= await self._sizes(state)
-        return document
 
     def _links(self, state: ContainerState) -> list[str]:
         """Return `/db:/web/database` for each legacy link. If the linked container no longer exists, its old name is
@@ -95,7 +113,7 @@ class _Reads:
         others = ((containers.get(link.container_id) or link, link.alias) for link in state.links)
         return [f"/{other.name}:/{state.name}/{alias}" for other, alias in others]
 
-    async def _sizes(self, state: ContainerState) -> dict[str, int]:
+    async def sizes(self, state: ContainerState) -> dict[str, int]:
         sizes = self._context.sizes
         written = await sizes.written(state)
         return {"SizeRw": written, "SizeRootFs": written + await sizes.below(state)}

@@ -21,8 +21,9 @@ from engine.api.context import ApiContext
 from engine.api.detach import detach_keys
 from engine.api.http.hijack import HIJACKED, hijack
 from engine.api.http.json_bodies import decode_body
+from engine.api.http.repeats import repeatable
 from engine.api.http.request import EngineRequest, current_request
-from engine.api.http.responses import empty, json_response
+from engine.api.http.responses import empty, json_body, json_response
 from engine.api.http.streaming import frame
 from engine.api.operations.notes import note
 from engine.api.params import Query, cause_of
@@ -83,8 +84,14 @@ def blueprint(context: ApiContext) -> Blueprint:
         state = context.views.execs.find(exec_id)
         if state.exec_id in ending:
             await _ended(context, state)  # a client that has seen the end of the output asks for the exit code next
-            state = context.views.execs.find(exec_id)
-        return json_response(inspection(context, state))
+
+        def render() -> bytes:
+            now = context.views.execs.find(exec_id)
+            if now.exec_id in ending and now.status is not ExecStatus.EXITED:
+                raise trio.WouldBlock
+            return json_body(inspection(context, now))
+
+        return repeatable(render)
 
     @routes.post("/exec/<exec_id>/resize")
     async def resize(exec_id: str) -> Response:

@@ -14,8 +14,9 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Rejected
 from engine.api.context import ApiContext
 from engine.api.http import versions
+from engine.api.http.repeats import repeatable
 from engine.api.http.request import current_request
-from engine.api.http.responses import json_response
+from engine.api.http.responses import json_body, json_response
 from engine.api.shapes import swarm as swarm_shapes
 from engine.api.shapes import system as shapes
 from engine.planning.swarm import SwarmStatus
@@ -32,15 +33,20 @@ PING_HEADERS = {
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("system", __name__)
 
+    def swarm_header() -> str:
+        return swarm_shapes.ping_header(context.swarm.status if context.swarm is not None else SwarmStatus())
+
     @routes.get("/_ping")  # clients send HEAD first
     async def ping() -> Response:
-        status = context.swarm.status if context.swarm is not None else SwarmStatus()
-        headers = {**PING_HEADERS, "Swarm": swarm_shapes.ping_header(status)}
-        return Response(b"OK", headers=headers, content_type="text/plain; charset=utf-8")
+        bodies = {swarm_header(): b"OK"}  # there is none to repeat after the header has changed
+        response = repeatable(lambda: bodies[swarm_header()], "text/plain; charset=utf-8")
+        response.headers.extend({**PING_HEADERS, "Swarm": swarm_header()})
+        return response
 
     @routes.get("/version")
     async def version() -> Response:
-        return json_response(shapes.version(context.host.facts(), context.config.min_api_version))
+        body = json_body(shapes.version(context.host.facts(), context.config.min_api_version))
+        return repeatable(lambda: body)
 
     @routes.get("/info")
     async def info() -> Response:

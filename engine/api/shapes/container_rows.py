@@ -57,6 +57,7 @@ class ContainerRows:
             states = views.containers.newest_first()
             rows = [self.row(state, now_ns, api_version) for state in states if everything or counts_as_running(state)]
             kept = self._listings[key] = _Listing(stamp, b"[" + b",".join(rows) + b"]\n")
+            self.keep_only(len(views.containers))
         return kept.body
 
     def row(self, state: ContainerState, now_ns: int, api_version: tuple[int, int]) -> bytes:

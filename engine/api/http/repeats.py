@@ -1,0 +1,95 @@
+"""Answers a repeated read from its bytes, in front of hypercorn and Quart.
+
+The same bytes mean the same request. The first time, they take the usual way. If they were exactly one request and its
+route called `repeatable`, the route's function for the body is kept under these bytes, with the response's headers. The
+next time, that function is called and nothing is parsed. It reads the current state, so no answer is stale.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from email.utils import formatdate
+from typing import NamedTuple
+
+from quart import Response
+
+from engine.api.http.request import current_request
+from engine.api.http.responses import JSON
+
+REQUESTS_MAX = 256
+REQUEST_BYTES_MAX = 2048
+BODY_BYTES_MAX = 64 << 10
+"""The longest body that `Rendered` keeps."""
+
+Render = Callable[[], bytes]
+"""Returns the body as of now, without waiting. If it raises, the request takes the usual way."""
+
+
+def repeatable(render: Render, content_type: str = JSON) -> Response:
+    """Return the response of a read that is the same for every client. Its headers must not change while `render`
+    returns."""
+    response = Response(render(), content_type=content_type)
+    offer = current_request().state.get("offer_repeat")
+    if offer is not None:
+        offer(render)
+    return response
+
+
+class Rendered:
+    """A `Render` that makes its body again only if the frozen values from `shown` have changed."""
+
+    def __init__(self, shown: Callable[[], object], render: Render) -> None:
+        self._shown, self._render = shown, render
+        self._kept: tuple[object, bytes] | None = None
+
+    def __call__(self) -> bytes:
+        shown = self._shown()
+        if self._kept is not None and self._kept[0] == shown:
+            return self._kept[1]
+        body = self._render()
+        self._kept = (shown, body) if len(body) <= BODY_BYTES_MAX else None
+        return body
+
+
+class _Repeat(NamedTuple):
+    head: bytes
+    render: Render
+    has_body: bool
+
+
+class Repeats:
+    """The known requests of all connections. The oldest makes room for a new one."""
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, _Repeat] = {}
+
+    def learn(self, request: bytes, headers: Iterable[tuple[bytes, bytes]], render: Render, *, has_body: bool) -> None:
+        """request: one whole request, which was answered with 200 and these headers, and left its connection open."""
+        if len(self._known) >= REQUESTS_MAX:
+            del self._known[next(iter(self._known))]
+        lines = (b"%s: %s\r\n" % field for field in headers if field[0] not in (b"Content-Length", b"Date"))
+        self._known[request] = _Repeat(b"HTTP/1.1 200 OK\r\n" + b"".join(lines), render, has_body)
+
+    def answer(self, data: bytes) -> bytes:
+        """Return the response to data that arrived between two requests; b"" if the data must take the usual way."""
+        known = self._known.get(data)
+        if known is None:
+            return b""
+        with suppress(Exception):  # the route raises it again, and the application reports it
+            body = known.render()
+            sent = body if known.has_body else b""
+            return b"%sContent-Length: %d\r\nDate: %s\r\n\r\n%s" % (known.head, len(body), http_date(), sent)
+        del self._known[data]
+        return b""
+
+
+def http_date() -> bytes:
+    return _date(int(time.time()))
+
+
+@functools.lru_cache(maxsize=1)
+def _date(second: int) -> bytes:
+    return formatdate(second, usegmt=True).encode()

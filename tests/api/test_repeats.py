@@ -1,0 +1,135 @@
+"""A read that is answered from its bytes gets the answer that the application would give."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import AsyncIterator
+
+import pytest
+import trio
+import trio.testing
+from quart import Response
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.api.http.app import EngineApp, Route
+from engine.api.http.repeats import REQUESTS_MAX, repeatable
+from engine.api.http.request import EngineRequest, current_request
+from tests.api.harness import served
+
+READ = b"GET /word HTTP/1.1\r\nHost: x\r\n\r\n"
+
+
+class Words:
+    """An application with one repeatable read, and a client. routed: how often the route was called."""
+
+    app: EngineApp
+    path: str
+    stream: trio.SocketStream
+    word, routed = b"whale.", 0
+
+    def routes(self, app: EngineApp) -> None:
+        self.app = app
+
+        @app.get("/word")
+        async def word() -> Response:
+            self.routed += 1
+            return repeatable(self.render)
+
+        @app.post("/length")
+        async def length() -> Response:
+            return Response(f"{len(await current_request().body)} bytes.")
+
+    def render(self) -> bytes:
+        if not self.word:
+            raise Rejected(Reason.NOT_FOUND, "no word")
+        return self.word
+
+    async def ask(self, *pieces: bytes, until: bytes = b"whale.", count: int = 1) -> list[bytes]:
+        """Return the sorted lines of the answers, without the date."""
+        for piece in pieces:
+            await trio.testing.wait_all_tasks_blocked()
+            await self.stream.send_all(piece)
+        answer = b""
+        with trio.fail_after(30):
+            while answer.count(until) < count:
+                answer += await self.stream.receive_some() or pytest.fail(f"closed after {answer!r}")
+        return sorted(re.sub(rb"Date: .* GMT", b"Date", answer).split(b"\r\n"))
+
+
+@contextlib.asynccontextmanager
+async def words() -> AsyncIterator[Words]:
+    made = Words()
+    async with served(made.routes) as engine, await trio.open_unix_socket(engine.path) as made.stream:
+        made.path = engine.path
+        yield made
+
+
+@pytest.mark.parametrize(("read", "end"), [(READ, b"whale."), (READ.replace(b"GET", b"HEAD"), b"\r\n\r\n")])
+async def test_the_second_answer_is_like_the_first(read: bytes, end: bytes) -> None:
+    async with words() as w:
+        assert await w.ask(read, until=end) == await w.ask(read, until=end)
+        assert w.routed == 1
+
+
+async def test_it_shows_the_present_and_its_errors() -> None:
+    async with words() as w:
+        await w.ask(READ)
+        w.word = b"white whale."
+        assert {b"white whale.", b"Content-Length: 12"} <= set(await w.ask(READ))
+        w.word = b""
+        assert b"HTTP/1.1 404 Not Found" in await w.ask(READ, until=b"no word")
+
+
+async def test_known_bytes_inside_another_request_are_no_request() -> None:
+    async with words() as w:
+        await w.ask(READ)
+        upload = b"POST /length HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(READ)
+        assert b"whale." not in await w.ask(upload, READ, until=b"%d bytes." % len(READ))
+        assert b"HTTP/1.1 404 Not Found" in await w.ask(b"FOR", READ, until=b"page not found")
+
+
+@pytest.mark.parametrize(
+    ("pieces", "count"),
+    [((READ + READ,), 2), ((READ[:9], READ[9:]), 1), ((READ[:-2] + b"Content-Length: 1\r\n\r\nx",), 1)],
+    ids=["two at once", "in pieces", "with a body"],
+)
+async def test_only_one_whole_request_is_learned(pieces: tuple[bytes, ...], count: int) -> None:
+    async with words() as w:
+        for _ in range(2):
+            await w.ask(*pieces, count=count)
+        assert w.routed == 2 * count
+
+
+@pytest.mark.parametrize("read", [READ.replace(b"1.1", b"1.0"), READ[:-2] + b"Connection: close\r\n\r\n"])
+async def test_a_connection_that_should_close_closes_each_time(read: bytes) -> None:
+    async with words() as w:
+        for _ in range(2):
+            async with await trio.open_unix_socket(w.path) as w.stream:
+                assert b"Connection: close" in await w.ask(read)
+
+
+async def test_a_middleware_sees_requests_that_were_learned_before_it() -> None:
+    async def refuse(request: EngineRequest, route: Route) -> Response:
+        raise Rejected(Reason.FORBIDDEN, "not you")
+
+    async with words() as w:
+        await w.ask(READ)
+        w.app.middleware = (refuse,)
+        assert b"HTTP/1.1 403 Forbidden" in await w.ask(READ, until=b"not you")
+
+
+async def test_a_read_of_the_past_is_not_learned() -> None:
+    """`at=10m` is another moment each time."""
+    async with words() as w:
+        w.app.past = lambda request: w.app.view_functions["word"]()
+        for _ in range(2):
+            await w.ask(READ.replace(b"word", b"word?at=10m"))
+        assert w.routed == 2
+
+
+async def test_old_requests_make_room() -> None:
+    async with words() as w:
+        for number in (*range(REQUESTS_MAX + 1), 0):
+            await w.ask(READ.replace(b"word", b"word?%d" % number))
+        assert w.routed == REQUESTS_MAX + 2
