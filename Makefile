@@ -76,6 +76,19 @@ check: setup
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+# See docs/operating.md. FOR_PYTHON: the Python of the release that a package is for, if it is not this machine's.
+PREFIX ?= /usr/local
+.PHONY: install uninstall package guest-package
+install uninstall: setup
+	$(BIN)/python -m scripts.package $@ --prefix $(PREFIX) --destdir "$(DESTDIR)"
+
+package: setup
+	$(BIN)/python -m scripts.package deb --python "$(FOR_PYTHON)"
+
+# The life of a package in two guests with Debian 13: installation, a boot, an upgrade under load, removal.
+guest-package: setup tools
+	ENGINE_VM=$(ENGINE_VM) scripts/package-trial.sh
+
 serve: setup
 	$(BIN)/ishmaeld
 
@@ -120,4 +133,4 @@ tools: $(SYSTEM)
 	scripts/fetch-tools.sh
 
 clean:
-	rm -rf $(VENV) .tools build *.egg-info .mypy_cache .ruff_cache .pytest_cache
+	rm -rf $(VENV) .tools build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

@@ -31,6 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from engine.daemon import erase_keys  # imported late: the engine's start does not need it
 
         return erase_keys.main(arguments[1:])
+    if arguments and arguments[0] in ("dry-run", "teardown"):
+        return _maintain(arguments[0], list(arguments[1:]))
     given = options.parser().parse_args(arguments)
     if given.version:
         print(f"Ishmael version {ENGINE_VERSION}")
@@ -52,6 +54,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
+
+
+def _maintain(command: str, arguments: list[str]) -> int:
+    from engine.daemon import maintenance  # imported late: the engine's start does not need it
+
+    try:
+        maintenance.run(command, arguments)
+    except (ConfigError, OSError) as error:
+        print(printable(str(error)), file=sys.stderr)
+        return 1
+    return 0
 
 
 def configure_logging(config: DaemonConfig) -> None:

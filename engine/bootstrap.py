@@ -30,7 +30,7 @@ from engine.config.daemon import ConfigError, DaemonConfig, split_host
 from engine.daemon import process, roots, systemd
 from engine.daemon.engine import Engine
 from engine.daemon.host_reading import read_host_profile
-from engine.daemon.listeners import check_exposure, close_listeners, open_listeners
+from engine.daemon.listeners import check_exposure, close_listeners, metrics_listeners, open_listeners
 from engine.daemon.start_errors import explained
 from engine.drivers.linux import apparmor, requirements, user_namespaces
 from engine.drivers.linux.devices import LinuxHostDevices
@@ -71,6 +71,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
 """The time for requests in progress when the engine stops; streams that follow would not end by themselves."""
+SCRAPERS_MAX = 32
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -87,7 +88,11 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     config = with_cgroup_driver(config, LinuxHost().facts())
     config, id_map = remapped(config)
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
-    with trio.open_signal_receiver(*SIGNALS) as signals, _roots_held(config, id_map):
+    with (
+        trio.open_signal_receiver(*SIGNALS) as signals,
+        _roots_held(config, id_map),
+        metrics_listeners(config) as metrics,
+    ):
         sockets = open_listeners(config.hosts, group=config.group)
         try:
             check_exposure(sockets, config)
@@ -95,7 +100,8 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
             async with _engine(config, id_map) as engine:
                 process.settle_memory()
                 try:
-                    await _serve(engine, sockets, tls, signals, partial(process.reload, engine, first, reread, tls))
+                    reload = partial(process.reload, engine, first, reread, tls)
+                    await _serve(engine, sockets, metrics, tls, signals, reload)
                 finally:
                     close_listeners(sockets)
                 if not engine.config.live_restore and not engine.damage:
@@ -110,6 +116,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
 async def _serve(
     engine: Engine,
     sockets: Sequence[socket.socket],
+    metrics: Sequence[socket.socket],
     tls: TlsTerminator | None,
     signals: AsyncIterator[int],
     reload: Callable[[], Awaitable[None]],
@@ -118,6 +125,10 @@ async def _serve(
     config = engine.config
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve_api, grace_s=GRACE_S, tls=tls), engine.app, sockets)
+        if metrics:
+            await nursery.start(
+                partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX), engine.metrics_app, metrics
+            )
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
@@ -148,6 +159,27 @@ async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
     with explained(), _roots_held(config, id_map):
         async with _open_engine(config, id_map, read_only=not repair) as engine:
             return await (engine.recover() if repair else engine.examine())
+
+
+async def teardown(config: DaemonConfig) -> None:
+    """See `Engine.teardown`. Raises ConfigError."""
+    async with unserved(config) as engine:
+        await engine.teardown()
+
+
+@asynccontextmanager
+async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
+    """Run an engine without sockets, for a command that works on its data. Raises ConfigError."""
+    process.prepare_process()
+    requirements.check(firewall=config.iptables)
+    config, id_map = remapped(with_cgroup_driver(config, LinuxHost().facts()))
+    with explained(), _roots_held(config, id_map):
+        driver = await storage_driver(config.data_root, config.storage_driver)
+        config = replace(config, storage_driver=driver, authorization_plugins=(), authorization_rules=None)
+        async with _engine(config, id_map) as engine:
+            if engine.damage:
+                raise ConfigError(engine.damage)
+            yield engine
 
 
 @asynccontextmanager
@@ -240,6 +272,7 @@ def _drivers(
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
         begin=begin,
+        end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),
     )

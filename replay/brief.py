@@ -9,7 +9,7 @@ from engine.aggregates.decider import Recorded
 from replay import words
 from replay.to_plain import with_short_ids
 
-_LEDGERS = frozenset({"name", "ports", "segment", "content", "build_cache"})
+_LEDGERS = frozenset({"name", "ports", "segment", "content", "cursor", "build_cache"})
 _BOOKKEEPING = (
     c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
     volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,

@@ -13,6 +13,7 @@ from engine.aggregates import (
     cluster,
     config,
     content,
+    cursor,
     daemon,
     drift,
     image,
@@ -38,6 +39,7 @@ CLUSTER = cluster.DECIDER
 CONFIG = config.DECIDER
 CONTAINER = container.DECIDER
 CONTENT = content.DECIDER
+CURSOR = cursor.DECIDER
 DAEMON = daemon.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
@@ -59,6 +61,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     BUILD_CACHE,
     CONTAINER,
     CONTENT,
+    CURSOR,
     DAEMON,
     DRIFT,
     EXEC,

@@ -315,3 +315,5 @@ class ApiContext:
     """Compares the log with the machine. May be None in tests."""
     damage: Callable[[], Sequence[str]] = tuple
     """Sentences about lost data in the engine's own files; empty if there is none."""
+    commit_failure: Callable[[], str] = str
+    """Why the last commit failed; "" if it did not."""

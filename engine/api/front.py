@@ -20,6 +20,7 @@ from engine.api.routes import (
     container_update,
     container_views,
     containers,
+    diagnosis,
     disk_usage,
     drift,
     events,
@@ -41,7 +42,7 @@ from engine.config.daemon import DaemonConfig
 OBJECTS = (
     system, events, containers, container_views, container_update, container_streams, attach, container_logs,
     container_files, execs, commit, images, image_transfers, networks, registry, volumes, disk_usage, build, grpc,
-    drift, swarm, nodes, secrets, services,
+    diagnosis, drift, swarm, nodes, secrets, services,
 )  # fmt: skip
 """Each module has a `blueprint(context)`."""
 READS = (container_views, images, image_transfers, networks, volumes)

@@ -10,8 +10,10 @@ engine does anyway. An ignored setting would mislead the administrator.
 from __future__ import annotations
 
 import ipaddress
+import re
 import urllib.parse
 from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -51,6 +53,15 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     runtime_args: tuple[str, ...] = ()
+
+
+class Webhook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """name: of its cursor. filters: as of `docker events`. secret: the key of the signature; "" for none."""
+
+    name: Annotated[str, msgspec.Meta(pattern=r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}\Z")]
+    url: Annotated[str, msgspec.Meta(pattern=r"^https?://\S+\Z")]
+    filters: Mapping[str, tuple[str, ...]] = {}
+    secret: str = ""
 
 
 DEFAULT_ADDRESS_POOLS = (
@@ -106,6 +117,9 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     authorization_rules: tuple[Rule, ...] | None = None
     """None allows everything; an empty list allows nothing."""
 
+    metrics_addr: str = ""
+    webhooks: tuple[Webhook, ...] = ()
+
     registry_mirrors: tuple[str, ...] = ()
     insecure_registries: tuple[str, ...] = ()
     http_proxy: str = ""
@@ -136,6 +150,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_opts: Mapping[str, str] = {}
 
     bridge: str = ""
+    default_bridge_name: str = "docker0"
     bip: str = ""
     bip6: str = ""
     fixed_cidr: str = ""
@@ -187,6 +202,10 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     _validate_labels(config.labels)
     for host in config.hosts:
         split_host(host)
+    if config.metrics_addr:
+        split_host(f"tcp://{config.metrics_addr}")
+    if len({hook.name for hook in config.webhooks}) < len(config.webhooks):
+        raise ConfigError("two webhooks have the same name")
     for mirror in config.registry_mirrors:
         _validate_mirror(mirror)
     for address in (config.ip, *config.dns, *config.host_gateway_ips):
@@ -274,6 +293,8 @@ def _validate_networks(config: DaemonConfig) -> None:
 
 
 def _validate_default_bridge(config: DaemonConfig) -> None:
+    if not re.fullmatch(r"[a-zA-Z][a-zA-Z0-9_-]{0,14}", config.default_bridge_name):
+        raise ConfigError(f"invalid default-bridge-name: {config.default_bridge_name}")
     for option, address, version in (("bip", config.bip, 4), ("bip6", config.bip6, 6)):
         if config.bridge and address:
             raise ConfigError(f"You specified -b & --{option}, mutually exclusive options. Please specify only one")

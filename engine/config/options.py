@@ -29,6 +29,7 @@ from engine.config.daemon import (
     ConfigError,
     DaemonConfig,
     RuntimeConfig,
+    Webhook,
     size_bytes,
     split_host,
     validate,
@@ -40,6 +41,8 @@ COMMANDS = """\
 other commands:
   ishmaeld doctor [--repair]      compare kernel and disk with the log, and repair differences
   ishmaeld erase CONTAINER...     destroy the keys of a container's environment and exec arguments
+  ishmaeld dry-run                say whether this version can take over the log and the containers
+  ishmaeld teardown               stop all containers and remove their networks; the data stays
   replay why CONTAINER            why did it end, and who did that?
 
 each has a --help of its own"""
@@ -61,6 +64,7 @@ class Kind(enum.Enum):
     ULIMITS = "ulimits"
     RUNTIMES = "runtimes"
     BUILDER = "builder"
+    WEBHOOKS = "webhooks"
     RULES = "rules"
     FEATURES = "features"
     OBJECT = "object"
@@ -152,6 +156,8 @@ OPTIONS: tuple[Option, ...] = (
     _have("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
     _have("authorization-rules", Kind.RULES, "who may do what; see docs/design/access.md", in_file_only=True),
     _have("plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"),
+    _have("metrics-addr", Kind.TEXT, "host:port for /metrics and /health, without authentication"),
+    _have("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/operating.md", in_file_only=True),
     _have("debug", Kind.BOOLEAN, "log at level debug", short="D"),
     _have("log-level", Kind.TEXT, "debug, info, warn, error or fatal", short="l"),
     _have("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
@@ -180,6 +186,7 @@ OPTIONS: tuple[Option, ...] = (
     _have("log-driver", Kind.TEXT, "default log driver"),
     _have("log-opt", Kind.MAP, "key=value of the default log driver", key="log-opts"),
     _have("bridge", Kind.TEXT, "existing interface for the default network; none for no default network", short="b"),
+    _have("default-bridge-name", Kind.TEXT, "name of the bridge that the engine creates for the default network"),
     _have("bip", Kind.TEXT, "address of the default bridge, with prefix length"),
     _have("bip6", Kind.TEXT, "IPv6 address of the default bridge, with prefix length"),
     _have("fixed-cidr", Kind.TEXT, "part of the default bridge's subnet for containers' addresses"),
@@ -264,7 +271,6 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
-    _refuse("metrics-addr", Kind.TEXT, "", "no metrics are served"),
     _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no diagnostic server"),
     _refuse("nri-opts", Kind.OBJECT, {}, "there are no NRI plugins", also=({"enable": False}, {"enable": "false"})),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
@@ -429,7 +435,8 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         value = _READERS[option.kind](source)
     except (ValueError, TypeError, KeyError, msgspec.ValidationError) as error:
         reason = without_password(str(error))
-        raise ConfigError(f'invalid value "{_shown(source)}" for {option.name}: {reason}') from error
+        shown = HIDDEN if option.kind is Kind.WEBHOOKS else _shown(source)
+        raise ConfigError(f'invalid value "{shown}" for {option.name}: {reason}') from error
     if not option.implemented:
         if not option.accepts(value):
             raise ConfigError(f"the option {option.name} is not implemented by this engine: {option.otherwise}")
@@ -629,6 +636,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.RUNTIMES: _runtimes,
     Kind.BUILDER: builder.read,
     Kind.DRIVER_OPTIONS: _driver_options,
+    Kind.WEBHOOKS: lambda source: msgspec.convert(source, tuple[Webhook, ...]),
     Kind.RULES: authorization.read,
     Kind.FEATURES: _features,
     Kind.OBJECT: _object,

@@ -8,6 +8,7 @@ drivers, sockets, signals (bootstrap.py, and simulations).
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -39,6 +40,7 @@ from engine.entropy import Entropy
 from engine.errors import LogDamaged
 from engine.eventlog.application import Application
 from engine.eventlog.vault import Vault
+from engine.monitoring.service import start_tracing, start_webhooks
 from engine.projections.containers import Containers
 from engine.projections.events_feed import EventsFeed
 from engine.projections.execs import Execs
@@ -48,6 +50,7 @@ from engine.projections.networks import Networks
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 from engine.reactors.base import ReactorContext
+from engine.reactors.containers.network_joins import spec_of
 from engine.reactors.containers.shutdown import stop_containers
 from engine.reactors.host_profile import HostProfile
 
@@ -60,6 +63,8 @@ class Engine:
     """Everything except listening. `async with Engine(config, drivers, ...).running() as engine:`"""
 
     app: EngineApp
+    metrics_app: EngineApp
+    """Only with `--metrics-addr`."""
     reactor_context: ReactorContext
     config: DaemonConfig
     """The current configuration; `reload` replaces it."""
@@ -81,6 +86,7 @@ class Engine:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Engine]:
         """Start all parts, and stop them in reverse order. Containers continue."""
+        self._began = trio.current_time()
         async with AsyncExitStack() as stack:
             try:
                 nursery = await stack.enter_async_context(self._opened())
@@ -90,6 +96,7 @@ class Engine:
                 return
             chronicle = Chronicle(self.reactor_context, self.config.data_root, self._drivers.host.facts())
             await chronicle.begin()
+            await start_webhooks(self.reactor_context, nursery)
             await self._reactors.start(nursery)
             await self._make_app(nursery)
             run_forever(nursery, "history keeper", self._keep_history)
@@ -125,7 +132,13 @@ class Engine:
     async def _make_app(self, nursery: trio.Nursery) -> None:
         self._context = self._make_context(nursery)
         self.app = create_app(self._context)
-        self.app.middleware = await authorization(self.app, self._context, self.config)
+        self._tracing = start_tracing(self.reactor_context, nursery, os.environ)
+        self.app.middleware = self._tracing + await authorization(self.app, self._context, self.config)
+        if self.config.metrics_addr:
+            from engine.monitoring.metrics import Metrics
+
+            probes, took_s = self._reactors.containers.health, trio.current_time() - self._began
+            self.metrics_app = Metrics(self._context, self.reactor_context, probes, took_s).observe(self.app, nursery)
 
     def _assemble(self, log: Application, views: Views, vault: Vault) -> None:
         self.reactor_context = ReactorContext(
@@ -205,11 +218,18 @@ class Engine:
         await stop_containers(self.reactor_context, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s)
         await self._reactors.mounts.release_all()
 
+    async def teardown(self) -> None:
+        """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""
+        await self.stop_containers()
+        for network in self.reactor_context.views.networks:
+            await self._drivers.networks.remove(spec_of(network))
+        await self._drivers.end_processes()
+
     async def reload(self, read: DaemonConfig) -> None:
         """Apply the reloadable settings of a configuration, and record it (SYS-04). When the event is visible, all
         parts have the new values. If it cannot be recorded, nothing changes."""
         before, middleware = self.config, self.app.middleware
-        self.app.middleware = await authorization(self.app, self._context, read)
+        self.app.middleware = self._tracing + await authorization(self.app, self._context, read)
         self._take_up(reloaded(before, read))
         told = {**attributes(self.config), "name": self._drivers.host.facts().name}
         report = ReportReloaded(engine_id=self._context.engine_id, attributes=told)
@@ -258,6 +278,7 @@ class Engine:
             swarm=None if self.damage else reactors.swarm,
             drift=reactors.drift,
             mounts=reactors.mounts,
+            commit_failure=lambda: reactor_context.application.commits.failure,
             damage=lambda: tuple(filter(None, (self.damage, reactor_context.vault.damage))),
         )
 

@@ -58,6 +58,7 @@ def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> Hos
         id_map=id_map,
         no_new_privileges=config.no_new_privileges,
         init=config.init,
+        oom_protected=int(Path("/proc/self/oom_score_adj").read_text()) < 0,
         init_path=config.init_path or _init_path(),
         cgroup_driver=config.cgroup_driver,
         cgroup_parent=config.cgroup_parent,

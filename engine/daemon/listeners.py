@@ -46,6 +46,17 @@ def open_listeners(
     return tuple(opened)
 
 
+@contextlib.contextmanager
+def metrics_listeners(config: DaemonConfig) -> Iterator[Sequence[socket.socket]]:
+    """Open the socket of `--metrics-addr`, if there is one. `:9323` is every address. Raises ConfigError."""
+    address = f"0.0.0.0{config.metrics_addr}" if config.metrics_addr.startswith(":") else config.metrics_addr  # noqa: S104
+    sockets = open_listeners([f"tcp://{address}"] if address else [], group="")
+    try:
+        yield sockets
+    finally:
+        close_listeners(sockets)
+
+
 def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> None:
     """Raises ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
     for sock in sockets:

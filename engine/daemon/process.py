@@ -11,10 +11,10 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from engine.api.operations import stack_dump
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import left_alone, log_level
-from engine.daemon import stack_dump
 from engine.daemon.engine import Engine
 from engine.errors import PortError
 

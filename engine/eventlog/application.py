@@ -41,7 +41,7 @@ from engine.eventlog.sqlite import create_private
 from engine.eventlog.store import LogStore, damage_reported
 from engine.eventlog.upcasters import UPCASTERS, Upcasters
 from engine.eventlog.view_store import Checkpoint, Head
-from engine.eventlog.writer import Call, Group, GroupWriter
+from engine.eventlog.writer import Call, Commits, Group, GroupWriter
 from engine.projections.base import Projection
 from engine.projections.dispatcher import ProjectionDispatcher
 
@@ -292,6 +292,10 @@ class Application:
         return self._pending.get(stream) or self._folds.get(stream, begins=begins)
 
     # -- reading -------------------------------------------------------------------------------------------------------
+
+    @property
+    def commits(self) -> Commits:
+        return self._writer.commits
 
     @property
     def position(self) -> int:

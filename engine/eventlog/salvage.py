@@ -24,9 +24,10 @@ from engine.eventlog import chain
 from engine.eventlog.archive.segment import Commit, Row, SegmentError, leaf_of
 from engine.eventlog.archive.store import FOLDER, Archive
 from engine.eventlog.checkpoints import LiveStreams
-from engine.eventlog.codec import EventCodec, LogError
+from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.folds import Fold, key_of, kind_of
 from engine.eventlog.pump import Pump, position_before
+from engine.eventlog.writer import Commits
 from engine.projections.base import Projection
 
 S = TypeVar("S")
@@ -41,6 +42,8 @@ class Salvaged(msgspec.Struct, frozen=True, kw_only=True):
 
     position: int
     statement: str
+    problem: str = ""
+    """The error alone; "" if there was none."""
 
 
 def salvage(folder: Path, projections: Sequence[Projection], why: str) -> Salvaged:
@@ -55,10 +58,17 @@ def salvage(folder: Path, projections: Sequence[Projection], why: str) -> Salvag
                 for view in views:
                     view.apply(recorded)
             position = commit.last
+    except UnknownEventError as error:
+        statement = (
+            f"a newer version has written to the log in {folder} behind position {position}: {error}. Install that "
+            "version again, or restore a backup from before the upgrade; containers run on"
+        )
+        return Salvaged(position=position, statement=statement, problem=str(error))
     except (LogError, sqlite3.Error, OSError, LookupError, TypeError, ValueError, AssertionError) as error:
-        how = str(error) or why
+        how = str(error) or why or type(error).__name__
     return Salvaged(
         position=position,
+        problem=how,
         statement=f"the log in {folder} is damaged behind position {position}: {how}. Nothing can be changed until it "
         "is restored or mended; `replay verify` tells more, containers run on",
     )
@@ -80,6 +90,7 @@ def _commits(folder: Path) -> Iterator[Commit]:
     """Yield undamaged commits in order. Raises at the first damaged one."""
     with _readable(folder) as connection:
         archive = Archive(folder / FOLDER)
+        connection.execute("BEGIN")  # an engine may be archiving
         archive.read_manifest(connection)
         yield from _sealed(archive)
         seal = archive.seal
@@ -117,6 +128,7 @@ class ReadOnlyLog:
         self._statement = salvaged.statement
         self._deciders = {decider.name: decider for decider in ALL_DECIDERS}
         self._codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
+        self.commits = Commits()
         self.position = salvaged.position
         self.archive = Archive(folder / FOLDER)
         with contextlib.suppress(sqlite3.Error, SegmentError), _readable(folder) as connection:

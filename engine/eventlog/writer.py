@@ -55,6 +55,14 @@ class Group:
         self.done.set()
 
 
+class Commits:
+    """How commits fare. observers: called with the seconds of each. failure: of the last one, "" if it succeeded."""
+
+    def __init__(self) -> None:
+        self.observers: list[Callable[[float], None]] = []
+        self.failure = ""
+
+
 class GroupWriter:
     """calls_max, bytes_max: a full group takes no more calls; 0 bytes for no limit. publish: called for each durable
     group; must not await. undo: called when a group was not appended, and the calls after it failed too."""
@@ -79,6 +87,7 @@ class GroupWriter:
         self._wake = trio.Event()
         self._room: trio.Event | None = None  # set while a caller waits for it
         self._closing = False
+        self.commits = Commits()
 
     @property
     def busy(self) -> bool:
@@ -139,7 +148,11 @@ class GroupWriter:
         self._make_room()
         stored = [event for call in group.calls for event in call.stored]
         segments = [each for call in group.calls for each in call.segments]
+        began = trio.current_time()
         await self._committer.commit(stored, partial(self._settle, group), segments)
+        self.commits.failure = "" if group.error is None else group.error.message
+        for observe in self.commits.observers:
+            observe(trio.current_time() - began)
         if group.error is None:
             await trio.lowlevel.checkpoint()
 

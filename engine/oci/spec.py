@@ -75,6 +75,8 @@ class HostTraits(msgspec.Struct, frozen=True, kw_only=True):
     cgroup_driver: str = "cgroupfs"
     cgroup_parent: str = ""
     ulimits: tuple[Ulimit, ...] = ()
+    oom_protected: bool = False
+    """The engine has a negative OOM score, which containers must not inherit."""
 
 
 class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,7 +144,7 @@ def process(given: SpecInput, capability_names: Sequence[str]) -> dict[str, obje
         "capabilities": capability_sets(capability_names),
         "rlimits": rlimits(host.ulimits or (), given.traits.ulimits),
     }
-    if host.oom_score_adj:
+    if host.oom_score_adj or given.traits.oom_protected:
         document["oomScoreAdj"] = host.oom_score_adj
     if given.traits.apparmor:
         document["apparmorProfile"] = apparmor_profile(host)

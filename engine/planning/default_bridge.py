@@ -25,7 +25,6 @@ from engine.aggregates.values.subnet import (
 from engine.config.daemon import ConfigError, DaemonConfig
 
 logger = logging.getLogger("ishmael.networks")
-DEFAULT_BRIDGE = "docker0"
 _LINK_LOCAL = ipaddress.IPv6Network("fe80::/64")
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
@@ -53,7 +52,7 @@ def settings(
             "com.docker.network.bridge.enable_icc": _word(config.icc),
             "com.docker.network.bridge.enable_ip_masquerade": _word(config.ip_masq),
             HOST_BINDING: config.ip,
-            BRIDGE_NAME: config.bridge or DEFAULT_BRIDGE,
+            BRIDGE_NAME: config.bridge or config.default_bridge_name,
             "com.docker.network.driver.mtu": str(config.mtu),
         },
     )

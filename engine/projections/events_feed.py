@@ -76,6 +76,8 @@ class EventsFeed:
     name = "events_feed"
     kinds = TOLD_KINDS
     chosen = MESSAGE_MAKERS.keys()
+    produced = 0
+    """The number of messages that this process has made."""
 
     def __init__(self, store: FeedStore | None = None) -> None:
         self._store = store
@@ -95,6 +97,7 @@ class EventsFeed:
             self.cursor = recorded.position * MESSAGES_PER_EVENT_MAX
             return
         self.cursor = messages[-1].cursor
+        self.produced += len(messages)
         self._recent += messages
         if self._moved:
             self._moved.unpark_all()

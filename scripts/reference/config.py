@@ -64,6 +64,8 @@ def _row(option: Option, defaults: DaemonConfig) -> str:
 
 
 def _default(option: Option, value: object) -> str:
+    if value is None:
+        return ""
     if option.kind is Kind.POOLS:
         return "Docker's pools"
     if isinstance(value, tuple):

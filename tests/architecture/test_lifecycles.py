@@ -13,7 +13,19 @@ from scripts.reference.lifecycles import CONTAINER, OTHERS, Lifecycle
 
 ROOT = Path(__file__).parents[2]
 EVENTS = {decider.name: decider.events for decider in EVERY_DECIDER}
-LEDGERS = {"build_cache", "cluster", "content", "daemon", "drift", "name", "ports", "prune", "refusal", "segment"}
+LEDGERS = {
+    "build_cache",
+    "cluster",
+    "content",
+    "cursor",
+    "daemon",
+    "drift",
+    "name",
+    "ports",
+    "prune",
+    "refusal",
+    "segment",
+}
 each_lifecycle = pytest.mark.parametrize("lifecycle", (CONTAINER, *OTHERS), ids=lambda lifecycle: lifecycle.name)
 
 

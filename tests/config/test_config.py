@@ -84,7 +84,7 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
         (("--max-concurrent-downloads", "-1"), "", "invalid max concurrent downloads: -1"),
         (("--storage-driver", "btrfs"), "", "there are overlay2 and vfs"),
         (("--selinux-enabled",), "", "the option selinux-enabled is not implemented by this engine"),
-        (("--metrics-addr", "127.0.0.1:9"), "", "the option metrics-addr is not implemented"),
+        (("--metrics-addr", "nowhere"), "", "a port is needed"),
         ((), '{"default-gateway": "router"}', "invalid default-gateway: router is not an ip address"),
         (("--default-gateway-v6", "10.0.0.1"), "", "10.0.0.1 is not an IPv6 address"),
         (("-b", "br7", "--bip6", "fd00::1/64"), "", "You specified -b & --bip6, mutually exclusive options"),

@@ -52,7 +52,7 @@ class _Handler(BaseHTTPRequestHandler):
         request = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with contextlib.suppress(ValueError):
             request = json.loads(request or "null")
-        stub.headers = dict(self.headers)
+        stub.headers.update(self.headers)
         stub.calls.append((name, request))
         answer = stub.methods[name](request) if name in stub.methods else b"HTTP/1.0 404 No\r\n\r\n404 page not found"
         if not isinstance(answer, bytes):

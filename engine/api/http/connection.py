@@ -69,6 +69,10 @@ class Connection:
             self._live.discard(self)
             self._stream.socket.close()
 
+    def abort(self) -> None:
+        """End the connection, whatever it is doing."""
+        self._stream.socket.close()
+
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def _read_data(self) -> None:

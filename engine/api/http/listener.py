@@ -5,6 +5,7 @@ connection.py handles one connection.
 
 from __future__ import annotations
 
+import math
 import socket
 from collections.abc import Sequence
 from functools import partial
@@ -22,6 +23,8 @@ from engine.bulkhead import Bulkhead
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
 
+LAST_CALL_S = 0.25
+"""A client that has just connected, or was just answered, may be sending a request. Closing at once would lose it."""
 _broken_tls = Bulkhead("a TLS connection")
 
 
@@ -30,23 +33,26 @@ async def serve_api(
     sockets: Sequence[socket.socket],
     *,
     grace_s: float = 5.0,
+    connections_max: float = math.inf,
     tls: TlsTerminator | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled. Then accept no more connections, close idle ones, give requests in progress `grace_s`, and
     close the rest. The caller keeps the sockets (close_listeners removes their files). `started` is called when
-    connections are accepted."""
+    connections are accepted. connections_max: for sockets that strangers reach; one more ends another."""
     live: set[Connection] = set()
     server = Server(app)
 
     async def handle(stream: trio.SocketStream, relayed: Peer | None = None) -> None:
+        if len(live) >= connections_max:
+            live.pop().abort()
         if tls is None or stream.socket.family == socket.AF_UNIX:
             await Connection(server, live, stream, relayed).run()
         else:
             with _broken_tls.contain():
                 await tls.serve(stream, handle)
 
-    listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock.dup())) for sock in sockets]
+    listeners = [trio.SocketListener(trio.socket.fromfd(sock.fileno(), sock.family, sock.type)) for sock in sockets]
     closing = trio.Event()
     async with trio.open_nursery() as nursery:
         connections = await nursery.start(_keep_connections, closing)
@@ -62,6 +68,8 @@ async def serve_api(
             await server.close()  # contains no checkpoint, so it is safe while cancelled
             connections.cancel_scope.deadline = trio.current_time() + grace_s
             with trio.CancelScope(shield=True):
+                if live:
+                    await trio.sleep(min(grace_s, LAST_CALL_S))
                 for connection in [connection for connection in live if connection.idle]:
                     await connection.linger()
             closing.set()

@@ -325,7 +325,8 @@ class EngineProtocol(H11Protocol):
 
     async def _send_head(self, event: ResponseEvent) -> None:
         fields = [*event.headers, (b"date", http_date())]
-        if self._doubtful:  # RFC 9112, 6.3: what follows such a request cannot be trusted
+        # RFC 9112, 6.3: what follows a doubtful request cannot be trusted
+        if self._doubtful or self.context.terminated.is_set():
             fields.append((b"connection", b"close"))
         # Capitalised as by Go, because scripts grep for that
         headers = [(name.title(), value) for name, value in fields]

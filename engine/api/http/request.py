@@ -128,6 +128,17 @@ class EngineRequest(TrioRequest):
         text = self.query_string.decode("latin-1")
         return MultiDict(parse_qsl(text, keep_blank_values=True, errors="replace"))
 
+    def at_end(self, call: Callable[[], None]) -> None:
+        """Call something after the last byte of the response, or when the client disconnects."""
+
+        async def wait() -> None:
+            try:
+                await trio.sleep_forever()
+            finally:
+                call()
+
+        self.beside(wait, "end of the request")
+
     def beside(self, work: Callable[[], Awaitable[None]], name: str) -> None:
         """Run something until it ends or the request ends."""
         self.nursery.start_soon(work, name=name)

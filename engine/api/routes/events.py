@@ -17,14 +17,16 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
+from engine.aggregates.catalog import CURSOR
+from engine.aggregates.cursor import MoveCursor, RemoveCursor
 from engine.aggregates.decider import Reason, Rejected
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.request import EngineRequest, current_request
-from engine.api.http.responses import JSON
+from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
 from engine.api.http.versions import ApiVersion
-from engine.api.params import Query
+from engine.api.params import Query, cause_of
 from engine.api.shapes import events as shapes
 from engine.projections.events_feed import Feed
 from engine.projections.feed_messages import FeedMessage
@@ -65,18 +67,36 @@ def blueprint(context: ApiContext) -> Blueprint:
         feed: Feed = context.views.events
         request = current_request()
         now_ns = context.clock.now_ns()
-        wanted = parse(request, now_ns)
-        cursor = feed.cursor if wanted.after is None else wanted.after
-        if cursor > feed.cursor:
-            raise Rejected(Reason.INVALID, f"no message has the cursor {cursor} yet: the newest is {feed.cursor}")
+        name = Query.of(request).text("cursor")
+        wanted = parse(request, now_ns, context.application.state(CURSOR, name).existing().after if name else None)
+        cursor = _reached(feed, wanted.after)
         kind = EVENT_STREAM if EVENT_STREAM in request.headers.get("Accept", "") else content_type(request)
         render = RENDERED.get(kind, line)
         return Response(stream_messages(feed, wanted, now_ns, cursor, partial(written, render)), content_type=kind)
 
+    @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
+    async def named_cursor(name: str) -> Response:
+        request, log = current_request(), context.application
+        if request.method == "DELETE":
+            await log.execute(RemoveCursor(name=name), cause=cause_of(request))
+            return empty(204)
+        if request.method == "PUT":
+            after = _reached(context.views.events, cursor_of(Query.of(request).text("after")))
+            await log.execute(MoveCursor(name=name, after=after), cause=cause_of(request))
+        return json_response({"Name": name, "After": log.state(CURSOR, name).existing().after})
+
     return routes
 
 
-def parse(request: EngineRequest, now_ns: int) -> EventsQuery:
+def _reached(feed: Feed, after: int | None) -> int:
+    """Return a cursor, by default the newest. Raises Rejected for one in the future."""
+    if after is not None and after > feed.cursor:
+        raise Rejected(Reason.INVALID, f"no message has the cursor {after} yet: the newest is {feed.cursor}")
+    return feed.cursor if after is None else after
+
+
+def parse(request: EngineRequest, now_ns: int, kept: int | None = None) -> EventsQuery:
+    """kept: where the client's named cursor stands."""
     query = Query.of(request)
     since_ns, until_ns = query.moment("since", now_ns=now_ns), query.moment("until", now_ns=now_ns)
     if until_ns is not None and until_ns < (since_ns or 0):
@@ -85,6 +105,7 @@ def parse(request: EngineRequest, now_ns: int) -> EventsQuery:
             f"`since` time ({query.text('since')}) cannot be after `until` time ({query.text('until')})",
         )
     after = cursor_of(query.text("after") or request.headers.get("Last-Event-ID", ""))
+    after = kept if after is None else after
     if after is not None and since_ns is not None:
         raise Rejected(Reason.INVALID, "`since` and a cursor to go on behind exclude each other")
     return EventsQuery(

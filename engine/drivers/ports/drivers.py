@@ -67,3 +67,5 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     leave_clients_attached: Callable[[], None]
     configure: Callable[[DaemonConfig], None]
     """Applies a reloaded configuration."""
+    end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    """Ends the processes of drivers that would outlive the engine, and all containers with them."""

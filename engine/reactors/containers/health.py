@@ -102,6 +102,7 @@ class HealthReactor:
         self._runtime = context.ports.runtime
         self._streams = context.ports.streams
         self._processes = processes
+        self.probes = self.failed_probes = 0
         self._codes: dict[str, int] = {}
         self._waiting: dict[str, trio.Event] = {}
         self._recent: dict[ContainerID, deque[HealthResult]] = {}
@@ -172,6 +173,8 @@ class HealthReactor:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
         plan = schedule(state.config.healthcheck)
         result = await self._run_probe(state, plan.timeout_s)
+        self.probes += 1
+        self.failed_probes += result.exit_code != 0
         self._recent.setdefault(state.container_id, deque(state.health.log, maxlen=RESULTS_KEPT)).append(result)
         state = self._context.container(state.container_id)
         status, streak = judge(

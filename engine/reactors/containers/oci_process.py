@@ -169,7 +169,7 @@ class Processes:
             "capabilities": oci.capability_sets(names),
             "rlimits": oci.rlimits(state.host.ulimits or (), self._traits.ulimits),
         }
-        if state.host.oom_score_adj:
+        if state.host.oom_score_adj or self._traits.oom_protected:
             process["oomScoreAdj"] = state.host.oom_score_adj
         if self._traits.apparmor:
             process["apparmorProfile"] = apparmor_profile(state.host)

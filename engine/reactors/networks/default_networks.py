@@ -65,7 +65,7 @@ async def _given_addresses(context: ReactorContext) -> tuple[str, ...]:
     """Return the addresses of the default network's bridge, with prefix lengths, if it exists. The bridge in `--bridge`
     must exist."""
     bridge = context.config.bridge
-    addresses = await context.ports.networks.addresses_of(bridge or default_bridge.DEFAULT_BRIDGE)
+    addresses = await context.ports.networks.addresses_of(bridge or context.config.default_bridge_name)
     if addresses is None and bridge:
         raise ConfigError(f"bridge device with non default name {bridge} must be created manually")
     return addresses or ()

@@ -143,6 +143,8 @@ class Connection:
                 command,
                 executable=f"/proc/self/fd/{interpreter}",
                 pass_fds=(interpreter,),
+                # runc would take systemd's variables for its own.
+                env={key: value for key, value in os.environ.items() if not key.startswith(("NOTIFY_", "LISTEN_"))},
                 check=False,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

@@ -371,7 +371,7 @@ class LinuxRuntime:
         self._leaving = True
 
     async def shutdown(self) -> None:
-        """Kill all containers and end the supervisor. Only for tests, never used when an engine stops."""
+        """Kill all containers and end the supervisor. For `ishmaeld teardown`, never used when an engine stops."""
         await self._ask("shutdown")
 
     # ---- Streams

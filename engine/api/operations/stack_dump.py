@@ -22,13 +22,18 @@ def dump(folder: str, now_ns: int) -> str:
     path = f"{folder}/task-stacks-{now_ns}.log"
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
     with open(fd, "w", encoding="utf-8") as file:
-        root = trio.lowlevel.current_root_task()
-        if root is not None:
-            file.writelines(_lines(root, 0))
+        file.writelines(task_stacks())
         file.write("\n")
         file.flush()
         faulthandler.dump_traceback(file)
     return path
+
+
+def task_stacks() -> Iterator[str]:
+    """Yield the lines for all tasks."""
+    root = trio.lowlevel.current_root_task()
+    if root is not None:
+        yield from _lines(root, 0)
 
 
 def _lines(task: trio.lowlevel.Task, depth: int) -> Iterator[str]:

@@ -1,0 +1,59 @@
+"""`/health`, and with `--debug` the pages below `/debug` (SYS-25)."""
+
+from __future__ import annotations
+
+import gc
+import resource
+import sys
+import threading
+
+import trio
+from quart import Blueprint, Response
+from werkzeug.exceptions import NotFound
+
+from engine.api.context import ApiContext
+from engine.api.http.app import not_implemented
+from engine.api.http.responses import json_response
+from engine.api.operations.stack_dump import task_stacks
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("diagnosis", __name__)
+
+    @routes.get("/health")
+    async def healthy() -> Response:
+        return health(context)
+
+    @routes.get("/debug/<path:page>")
+    async def debug(page: str) -> Response:
+        match page.split("/") if context.config.debug else []:
+            case ["vars"]:
+                return json_response(_variables(context))
+            case ["pprof", "goroutine"] | ["tasks"]:
+                return Response("".join(task_stacks()), content_type="text/plain; charset=utf-8")
+            case ["pprof", *_]:
+                raise not_implemented("a profile in Go's format (use py-spy)")
+            case _:
+                raise NotFound
+
+    return routes
+
+
+def health(context: ApiContext) -> Response:
+    """Return 200, or 503 while the engine cannot record changes or has lost data."""
+    problems = list(context.damage())
+    if failure := context.commit_failure():
+        problems.append(f"the last commit failed: {failure}")
+    return json_response({"Healthy": not problems, "Problems": problems}, 503 if problems else 200)
+
+
+def _variables(context: ApiContext) -> dict[str, object]:
+    """Unlike Go's expvar without the command line, which may have passwords."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return {
+        "cpu_seconds": usage.ru_utime + usage.ru_stime,
+        "log_position": context.application.position,
+        "memstats": {"blocks": sys.getallocatedblocks(), "gc": gc.get_stats(), "max_rss_bytes": usage.ru_maxrss << 10},
+        "tasks": trio.lowlevel.current_statistics().tasks_living,
+        "threads": threading.active_count(),
+    }

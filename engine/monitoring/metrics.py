@@ -1,0 +1,124 @@
+"""Prometheus metrics: dockerd's names (MET-01, MET-02), and those of the log.
+
+States are counted when they are scraped; events, commits and requests as they happen. Source: moby
+daemon/internal/metrics/metrics.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import prometheus_client as prometheus
+import trio
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from quart import Response
+
+from engine.aggregates.build import BuildCancelled, BuildFailed, BuildStarted
+from engine.aggregates.decider import Recorded
+from engine.aggregates.values.health import HealthStatus
+from engine.api.context import ApiContext
+from engine.api.http.app import EngineApp
+from engine.api.http.request import current_request
+from engine.api.http.versions import ENGINE_VERSION
+from engine.api.routes.diagnosis import health
+from engine.api.routes.system import count_containers
+from engine.reactors.base import ReactorContext, follow_log
+from engine.reactors.containers.health import HealthReactor
+
+COMMIT_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
+
+
+class Metrics(Collector):
+    """recovery_s: how long the engine's start took."""
+
+    def __init__(self, api: ApiContext, context: ReactorContext, probes: HealthReactor, recovery_s: float) -> None:
+        self._api, self._context, self._probes, self._recovery_s = api, context, probes, recovery_s
+        prometheus.disable_created_metrics()  # type: ignore[no-untyped-call]  # it has no annotations
+        registry = self._registry = prometheus.CollectorRegistry()
+        registry.register(self)
+        prometheus.ProcessCollector(registry=registry)
+        self._actions = {
+            kind: prometheus.Histogram(
+                f"engine_daemon_{kind}_actions_seconds", f"Duration of {kind} actions", ["action"], registry=registry
+            )
+            for kind in ("container", "image", "network")
+        }
+        self._commits = prometheus.Histogram(
+            "ishmael_log_commit_seconds", "Duration of commits", buckets=COMMIT_BUCKETS_S, registry=registry
+        )
+        self._events = prometheus.Counter("ishmael_log_events", "Appended events", ["name"], registry=registry)
+        self._builds = prometheus.Counter("builder_builds_triggered", "Started builds", registry=registry)
+        self._failures = prometheus.Counter("builder_builds_failed", "Failed builds", ["reason"], registry=registry)
+        self._messages_before = context.views.events.produced
+
+    def observe(self, app: EngineApp, nursery: trio.Nursery) -> EngineApp:
+        """Begin to count, and return the application that serves `/metrics` and `/health`."""
+        app.before_request(self._time_request)
+        self._context.application.commits.observers.append(self._commits.observe)
+        nursery.start_soon(self._follow, self._context.application.position, name="metrics")
+        served = EngineApp()
+        served.any_host_name = True
+
+        @served.get("/metrics")
+        async def metrics() -> Response:
+            return Response(prometheus.generate_latest(self._registry), content_type="text/plain; version=0.0.4")
+
+        @served.get("/health")
+        async def healthy() -> Response:
+            return health(self._api)
+
+        return served
+
+    async def _time_request(self) -> None:
+        request, began = current_request(), trio.current_time()
+        kind, _, verb = request.action.partition(".")
+        if kind in self._actions and request.method != "GET":
+            histogram = self._actions[kind].labels("delete" if verb == "remove" else verb)
+            request.at_end(lambda: histogram.observe(trio.current_time() - began))
+
+    async def _follow(self, after: int) -> None:
+        await follow_log(self._context, "metrics", after, handle=self._count)
+
+    def _count(self, recorded: Recorded) -> None:
+        self._events.labels(recorded.event.NAME).inc()
+        match recorded.event:
+            case BuildStarted():
+                self._builds.inc()
+            case BuildFailed():
+                self._failures.labels("error_processing_commands_error").inc()
+            case BuildCancelled():
+                self._failures.labels("build_canceled").inc()
+
+    def collect(self) -> Iterator[Metric]:
+        """Called for each scrape."""
+        api, views, host = self._api, self._api.views, self._api.host.facts()
+        states = GaugeMetricFamily("engine_daemon_container_states_containers", "Containers by state", labels=["state"])
+        for state, count in zip(("running", "paused", "stopped"), count_containers(views.containers), strict=True):
+            states.add_metric([state], count)
+        facts = {
+            "version": ENGINE_VERSION, "architecture": host.machine, "graphdriver": api.config.storage_driver,
+            "kernel": host.kernel_version, "os": host.operating_system, "os_type": "linux",
+            "os_version": host.os_version, "daemon_id": api.engine_id,
+        }  # fmt: skip
+        info = GaugeMetricFamily("engine_daemon_engine_info", "The engine and its host", labels=list(facts))
+        info.add_metric(list(facts.values()), 1)
+        yield from (states, info)
+        unhealthy = sum(each.alive and each.health.status is HealthStatus.UNHEALTHY for each in views.containers)
+        for name, about, value in (
+            ("engine_daemon_engine_cpus_cpus", "Processors of the host", host.cpus),
+            ("engine_daemon_engine_memory_bytes", "Memory of the host", host.memory_bytes),
+            ("engine_daemon_events_subscribers_total", "Clients that wait for events", views.events.listeners),
+            ("ishmael_containers_unhealthy", "Running containers that are unhealthy", unhealthy),
+            ("ishmael_healthy", "1 if /health reports no problem", int(health(api).status_code == 200)),
+            ("ishmael_log_position", "Position of the newest event", api.application.position),
+            ("ishmael_log_archive_bytes", "Size of the archive", sum(s.size for s in api.application.archive.segments)),
+            ("ishmael_recovery_seconds", "Duration of the last start", self._recovery_s),
+        ):
+            yield GaugeMetricFamily(name, about, value)
+        for name, about, value in (
+            ("engine_daemon_events", "Messages of /events", views.events.produced - self._messages_before),
+            ("engine_daemon_health_checks", "Health checks", self._probes.probes),
+            ("engine_daemon_health_checks_failed", "Failed health checks", self._probes.failed_probes),
+        ):
+            yield CounterMetricFamily(name, about, value)

@@ -1,0 +1,176 @@
+"""Installs the engine, or packs it: `python -m scripts.package install|uninstall|deb`. See docs/operating.md.
+
+Both ways lay out the same files. `PREFIX/lib/ishmael` is a virtual environment of the system's Python with the locked
+libraries, so the engine runs with the versions that were tested. packaging/lifecycle sets up the service.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Mapping
+from importlib import metadata
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+OWN_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+HOME = "lib/ishmael"
+FILES = {
+    f"{HOME}/lifecycle": "deploy/lifecycle",
+    "lib/systemd/system/ishmael.service": "deploy/ishmael.service",
+    "lib/systemd/system/ishmael.socket": "deploy/ishmael.socket",
+    "share/bash-completion/completions/ishmaeld": "deploy/ishmaeld.bash",
+    "share/bash-completion/completions/replay": "replay/completion/replay.bash",
+    "share/zsh/vendor-completions/_replay": "replay/completion/replay.zsh",
+    "share/man/man1/replay.1": "docs/man/replay.1",
+    "share/man/man8/ishmaeld.8": "docs/man/ishmaeld.8",
+    "share/doc/ishmael/copyright": "LICENSE",
+    "share/doc/ishmael/operating.md": "docs/operating.md",
+    "share/doc/ishmael/grafana.json": "deploy/grafana.json",
+}
+"""Below the prefix, each with its source."""
+
+
+def runtime_lock() -> str:
+    """Return the entries of requirements.lock that the engine needs, without the tools of its developers."""
+    waiting, seen = [Requirement(text) for text in PROJECT["dependencies"]], set()
+    while waiting:
+        wanted = waiting.pop()
+        if wanted not in seen:
+            seen.add(wanted)
+            for each in map(Requirement, metadata.requires(wanted.name) or ()):
+                if not each.marker or any(each.marker.evaluate({"extra": extra}) for extra in ("", *wanted.extras)):
+                    waiting.append(each)
+    names = {canonicalize_name(each.name) for each in seen} - {"pip"}
+    entries = re.split(r"^(?=\w)", (ROOT / "requirements.lock").read_text(), flags=re.MULTILINE)
+    return "".join(entry for entry in entries if entry.partition("==")[0] in names)
+
+
+def build_wheel(scratch: Path) -> Path:
+    """Build from a copy, because setuptools would add the stale files of an earlier build."""
+    source = scratch / "source"
+    for name in ("engine", "replay"):
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    # The compiled runner ties the wheel to this kind of processor.
+    platform = f"--config-settings=--build-option=--plat-name=linux_{os.uname().machine}"
+    _pip("wheel", "--no-build-isolation", platform, "--wheel-dir", scratch, source)
+    return next(scratch.glob("*.whl"))
+
+
+def lay_out_files(tree: Path, prefix: str, python: str) -> Path:
+    """Write all files but the Python packages into `tree`, which will be `prefix`. Returns the folder for those."""
+    for target, source in FILES.items():
+        _copy(ROOT / source, tree / target, {"PREFIX": prefix})
+    for command, entry in PROJECT["scripts"].items():
+        module, _, function = entry.partition(":")
+        text = f"#!{prefix}/{HOME}/bin/python -I\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
+        _write(tree / "bin" / command, text, 0o755)
+    _write(tree / HOME / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n", 0o644)
+    (tree / HOME / "bin").mkdir()
+    (tree / HOME / "bin/python").symlink_to(f"/usr/bin/python{python}")
+    return tree / HOME / f"lib/python{python}/site-packages"
+
+
+def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> None:
+    packages, lock = lay_out_files(tree, prefix, python), wheel.with_name("runtime.lock")
+    lock.write_text(runtime_lock())
+    target = ("install", "--no-compile", "--target", packages, "--python-version", python, "--only-binary=:all:")
+    _pip(*target, "--require-hashes", "-r", lock)
+    _pip(*target, wheel)
+    shutil.rmtree(packages / "bin")
+
+
+def deb(scratch: Path, output: Path, python: str, version: str) -> None:
+    """Write the wheel, and a package for the releases that have this version of Python."""
+    tree, wheel = scratch / "tree", build_wheel(scratch)
+    _lay_out(tree / "usr", "/usr", python, wheel)
+    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
+    for source in (ROOT / "deploy/debian").iterdir():
+        _copy(source, tree / "DEBIAN" / source.name, values)
+    output.mkdir(parents=True, exist_ok=True)
+    print(shutil.copy(wheel, output), flush=True)
+    subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
+
+
+def install(scratch: Path, prefix: str, destination: str) -> None:
+    """Install or upgrade. With a destination, only copy the files there."""
+    tree, target = scratch / "tree", Path(destination + prefix)
+    _lay_out(tree, prefix, OWN_PYTHON, build_wheel(scratch))
+    home, new, old = target / HOME, target / f"{HOME}.new", target / f"{HOME}.old"
+    for stale in (new, old):
+        shutil.rmtree(stale, ignore_errors=True)
+    new.parent.mkdir(parents=True, exist_ok=True)
+    shutil.move(tree / HOME, new)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "-d", f"{prefix}/{HOME}", new], check=True)
+    if upgrade := home.exists():
+        home.rename(old)
+    new.rename(home)
+    shutil.rmtree(old, ignore_errors=True)
+    for source in filter(Path.is_file, tree.rglob("*")):
+        _copy(source, target / source.relative_to(tree), {})
+    if not destination:
+        subprocess.run([home / "lifecycle", "upgraded" if upgrade else "installed"], check=True)
+
+
+def uninstall(prefix: str, destination: str) -> None:
+    """Remove everything but the data root and the configuration."""
+    target = Path(destination + prefix)
+    if not destination and (target / HOME).exists():
+        subprocess.run([target / HOME / "lifecycle", "removing"], check=True)
+    for name in (*FILES, *(f"bin/{command}" for command in PROJECT["scripts"])):
+        (target / name).unlink(missing_ok=True)
+    for name in (HOME, "share/doc/ishmael"):
+        shutil.rmtree(target / name, ignore_errors=True)
+
+
+def _pip(verb: str, *arguments: str | Path) -> None:
+    options = ("-qq", "--disable-pip-version-check", "--no-deps")
+    subprocess.run([sys.executable, "-m", "pip", verb, *options, *arguments], check=True)
+
+
+def _copy(source: Path, target: Path, values: Mapping[str, str]) -> None:
+    """Copy a text, with values for its `@NAME@`."""
+    text = re.sub(r"@([A-Z]+)@", lambda found: values.get(found[1], found[0]), source.read_text())
+    _write(target, text, 0o755 if text.startswith("#!") else 0o644)
+
+
+def _write(path: Path, text: str, mode: int) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(mode)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("verb", choices=("install", "uninstall", "deb"))
+    parser.add_argument("--prefix", default="/usr/local")
+    parser.add_argument("--destdir", default="")
+    parser.add_argument("--python", default="", help="of the release that the package is for; by default this one's")
+    parser.add_argument("--version", default=PROJECT["version"], help="of the package")
+    parser.add_argument("--output", type=Path, default=ROOT / "dist")
+    given = parser.parse_args()
+    os.umask(0o022)
+    with tempfile.TemporaryDirectory(prefix="ishmael-package-") as scratch:
+        if given.verb == "deb":
+            deb(Path(scratch), given.output, given.python or OWN_PYTHON, given.version)
+        elif given.verb == "install":
+            install(Path(scratch), given.prefix, given.destdir)
+        else:
+            uninstall(given.prefix, given.destdir)
+
+
+if __name__ == "__main__":
+    main()
