@@ -18,15 +18,16 @@ from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import FOLDER, manifest
 from engine.eventlog.codec import LogError
 from replay.reader import UNREADABLE, open_read_only
+from replay.swarm.rewind import rewind
 from replay.verify import Verification, verify
 
 TRIES = 3
 """Retention may replace a segment after the manifest was copied."""
 
 
-def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1) -> Verification:
-    """Copy a log to an empty or new folder, and verify the copy. keys: also copy the keys of encrypted values. Raises
-    LogError, OSError; then the folder is unchanged."""
+def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1, until: int = 0) -> Verification:
+    """Copy a log to an empty or new folder, and verify the copy. keys: also copy the keys of encrypted values. until:
+    cut the copy of a swarm's log at this position. Raises LogError, OSError; then the folder is unchanged."""
     made = not folder.exists()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(folder.iterdir()):
@@ -40,7 +41,11 @@ def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1) -> Verifi
             except FileNotFoundError:
                 if attempt == TRIES - 1:
                     raise
-        if keys:
+        if until:
+            rewind(folder / "events.db", until)
+        if keys and log.with_name("keys").exists():  # of a swarm
+            _sync(Path(shutil.copy(log.with_name("keys"), folder)))
+        elif keys:
             _copy_database(log.with_name("keys.db"), folder / "keys.db")
         return verify(folder / "events.db", processes=processes)
     except BaseException:

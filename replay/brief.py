@@ -7,13 +7,14 @@ from engine.aggregates import network, transfer, volume
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from replay import words
+from replay.swarm.words import BOOKKEEPING
 from replay.to_plain import with_short_ids
 
 _LEDGERS = frozenset({"name", "ports", "segment", "content", "cursor", "build_cache"})
 _BOOKKEEPING = (
     c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
     volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,
-    transfer.TransferDone, network.NetworkCreated,
+    transfer.TransferDone, network.NetworkCreated, *BOOKKEEPING,
 )  # fmt: skip
 
 

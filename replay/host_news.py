@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from engine.aggregates import daemon, ports
 from engine.aggregates.container.events import ContainerCreated, ContainerRenamed
 from engine.aggregates.decider import Recorded
+from engine.aggregates.names import NameKind, NameReserved, name_key
 from engine.aggregates.values.ids import short
 from replay.start_errors import PortHolder
 
@@ -92,3 +93,12 @@ def container_name(log: Log, container_id: str, position: int) -> str:
         if isinstance(recorded.event, ContainerCreated | ContainerRenamed):
             name = recorded.event.name
     return name
+
+
+def owner_of(log: Log, kind: NameKind, name: str) -> str:
+    """Return the current or latest owner of a name, or ""."""
+    owner = ""
+    for recorded in log.history(f"name:{name_key(kind, name)}"):
+        if isinstance(recorded.event, NameReserved):
+            owner = recorded.event.owner
+    return owner

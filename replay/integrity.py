@@ -7,6 +7,7 @@ is imported where it is used.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import sys
@@ -14,11 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from engine.clock import SystemClock
+from engine.eventlog.codec import EventCodec, LogError
 from engine.printable import printable
-from replay import render, signed_heads
+from replay import logs, render, signed_heads
 from replay.arguments import Verbs
 from replay.log_end import grows
+from replay.reader import LogReader
 from replay.signed_heads import Head, HeadError
+from replay.timestamps import moment
 from replay.to_plain import plain
 
 if TYPE_CHECKING:
@@ -57,6 +61,8 @@ def add(verbs: Verbs) -> None:
     copy.add_argument(
         "--keys", action="store_true", help="also copy the keys of encrypted values; keep such a copy secret"
     )
+    about = "cut the copy of the swarm's log after a time or one of its positions (@412), to restore that state"
+    copy.add_argument("--swarm-until", metavar="MOMENT", default="", help=about)
 
 
 def _check(path: Path, expected: list[Head]) -> Verification:
@@ -73,20 +79,31 @@ def _verify(arguments: argparse.Namespace) -> int:
     if arguments.expect:
         expected.append(signed_heads.read(arguments.expect))
     result = _check(arguments.path, expected)
+    paths = logs.with_swarm_logs(arguments.paths)
     code = _tell(arguments, result, arguments.path)
     if not arguments.json:
         render.heads_compared(render.console(), expected)
         if result.whole and not expected:
             sys.stdout.write(f"{UNPROVEN}\n")
-    return code if arguments.against is None else max(code, _compare(arguments))
+    codes = [code, *(_tell(arguments, _check(path, []), path) for path in paths[1:])]
+    copies = [path for path in paths if _is_of_swarm(path)] or [arguments.path]
+    if arguments.against is not None:
+        other = logs.file_of(arguments.against)
+        copies.append(logs.swarm_log_beside(other) or other)
+    return max([*codes, *(_compare(arguments, copies[0], other) for other in copies[1:])])
 
 
-def _compare(arguments: argparse.Namespace) -> int:
+def _is_of_swarm(path: Path) -> bool:
+    with contextlib.suppress(LogError), LogReader(path, EventCodec(())) as reader:
+        return reader.is_of_cluster
+    return False
+
+
+def _compare(arguments: argparse.Namespace, path: Path, other: Path) -> int:
     """Raises LogError."""
     from replay.other_log import compare
 
-    other: Path = arguments.against / "events.db" if arguments.against.is_dir() else arguments.against
-    found = compare(arguments.path, other)
+    found = compare(path, other)
     if arguments.json:
         json.dump(plain(found), sys.stdout, indent=2)
         sys.stdout.write("\n")
@@ -104,8 +121,19 @@ def _backup(arguments: argparse.Namespace) -> int:
     from replay.backup import backup
 
     processors = len(os.sched_getaffinity(0))
-    result = backup(arguments.path, arguments.folder, keys=arguments.keys, processes=processors)
-    return _tell(arguments, result, arguments.folder)
+    beside = logs.swarm_log_beside(arguments.path)
+    swarm, until = beside or arguments.path, 0
+    if arguments.swarm_until:
+        with LogReader(swarm, EventCodec(())) as reader:
+            until = moment(arguments.swarm_until, reader, SystemClock()).position if reader.is_of_cluster else 0
+        if not until:
+            raise LogError(f"{swarm.parent} has no log of a swarm at {arguments.swarm_until!r}")
+    targets = {arguments.path: arguments.folder} | ({beside: arguments.folder / logs.CLUSTER_FOLDER} if beside else {})
+    codes = []
+    for path, folder in targets.items():
+        result = backup(path, folder, keys=arguments.keys, processes=processors, until=until if path == swarm else 0)
+        codes.append(_tell(arguments, result, folder))
+    return max(codes)
 
 
 def _tell(arguments: argparse.Namespace, result: Verification, path: Path) -> int:

@@ -10,6 +10,7 @@ from typing import Protocol
 from engine.aggregates.image import ImageTagged
 from engine.aggregates.values.ids import short
 from replay.host_news import Log, container_name
+from replay.swarm import objects
 from replay.why import network_name
 from replay.world import PEOPLE_KINDS, SINGLE, familiar
 
@@ -55,4 +56,4 @@ class Labels:
             case "volume":
                 return key
             case _:
-                return ""
+                return objects.name_of(self._log, f"{kind}:{key}") if kind in objects.KINDS else ""

@@ -31,7 +31,7 @@ def grows(path: Path) -> bool:
 
 def end_of(reader: LogReader) -> int:
     """Return the time (ns) of the last event of a log that no longer grows; 0 if it grows or is empty."""
-    if grows(reader.path):
+    if grows(reader.path) or (reader.is_of_cluster and grows(reader.path.absolute().parent)):
         return 0
     last = next(reader.newest_first(upto=reader.head), None)
     return last.time_ns if last is not None else 0

@@ -9,11 +9,12 @@ from __future__ import annotations
 import re
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.names import NameKind, NameReserved, name_key
+from engine.aggregates.names import NameKind
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.reference import DEFAULT_TAG, parse
-from replay.host_news import Log, container_name
+from replay.host_news import container_name, owner_of
 from replay.reader import LogReader
+from replay.swarm import objects
 from replay.world import NotFoundError
 
 _ID = re.compile(r"[0-9a-f]{1,64}")
@@ -24,16 +25,18 @@ SHOWN_MAX = 4
 def find_stream(log: LogReader, word: str) -> str | None:
     """Return the stream of a container, image, network or volume. Return None if the word may be a part of an image's
     id or a digest, which need the whole log. Raises NotFoundError."""
+    if log.is_of_cluster:
+        return objects.find(log, word)
     name = word.removeprefix("/")
-    container = _owner(log, NameKind.CONTAINER, name)
+    container = owner_of(log, NameKind.CONTAINER, name)
     if container:
         return f"container:{container}"
-    image = _owner(log, NameKind.IMAGE, _reference(name))
+    image = owner_of(log, NameKind.IMAGE, _reference(name))
     if image:
         return f"image:{image}"
     if ":" in word:
         return None
-    network = _owner(log, NameKind.NETWORK, name)
+    network = owner_of(log, NameKind.NETWORK, name)
     if network:
         return f"network:{network}"
     if any(log.history(f"volume:{name}")):
@@ -59,15 +62,6 @@ def _label(log: LogReader, stream: str) -> str:
     return (
         f"{kind} {container_name(log, key, log.head)} ({short(key)})" if kind == "container" else f"{kind} {short(key)}"
     )
-
-
-def _owner(log: Log, kind: NameKind, name: str) -> str:
-    """Return the current or latest owner of a name, or ""."""
-    owner = ""
-    for recorded in log.history(f"name:{name_key(kind, name)}"):
-        if isinstance(recorded.event, NameReserved):
-            owner = recorded.event.owner
-    return owner
 
 
 def _reference(word: str) -> str:

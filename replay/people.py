@@ -17,7 +17,7 @@ PROGRAM_LENGTH_MAX = 40
 
 def is_person(actor: str) -> bool:
     """Return whether the actor is outside the engine."""
-    return not actor.startswith("reactor:")
+    return not actor.startswith(("reactor:", "node:"))
 
 
 def person(actor: str) -> str:

@@ -7,30 +7,20 @@ import contextlib
 import json
 import platform
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import datetime
-from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from typing import TextIO
 
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import ALL_DECIDERS
-from engine.aggregates.cluster_catalog import EVERY_DECIDER
-from engine.aggregates.decider import Recorded
-from engine.eventlog.codec import EventCodec
 from replay import render
 from replay.arguments import Verbs
-from replay.failures import Failure, failures
-from replay.log_end import end_of
 from replay.question import Question
-from replay.reader import LogReader
-from replay.report.model import Painter
+from replay.report.gallery import Gallery
 from replay.report.page import page
 from replay.to_plain import record
-from replay.why import network_name
-from replay.world import living_at
 
 EVENTS_MAX = 20_000
 """The default number of events on a page. A browser displays them without delay."""
@@ -83,14 +73,16 @@ def _export(question: Question) -> int:
 
 
 def _report(question: Question) -> int:
-    arguments, reader = question.arguments, question.reader
-    first, last = question.first(arguments.since), question.last(arguments.until)
-    cut = max(0, last - first + 1 - arguments.events) if arguments.events else 0
-    events = list(reader.events(after=first + cut - 1, upto=last))
-    painter = Painter(living_at(reader, ALL_DECIDERS, first + cut - 1))
-    painter.take(events)
-    found = failures(reader, events, partial(network_name, reader), log_end=end_of(reader))
-    picture = replace(painter.picture(), cut=cut, failures=found)
+    arguments = question.arguments
+    after, upto, cut = [], {}, 0
+    for one in question.each:
+        first, upto[one.name] = one.first(arguments.since), one.last(arguments.until)
+        older = max(0, upto[one.name] - first + 1 - arguments.events) if arguments.events else 0
+        after.append(first + older - 1)
+        cut += older
+    gallery = Gallery(question.sources, after, arguments.events)
+    gallery.read(question.sources, upto)
+    picture = replace(gallery.picture(), cut=cut)
     target = arguments.output or f"replay-{picture.host or platform.node()}-{datetime.now():%Y-%m-%d-%H%M}.html"
     with _output(target) as out:
         out.write(page(picture))
@@ -102,22 +94,10 @@ def _report(question: Question) -> int:
 def _serve(question: Question) -> int:
     import webbrowser  # here, because it loads a web server that other commands do not need
 
-    from replay.report.serve import Gallery, server
+    from replay.report.serve import LivePage, server
 
-    arguments, path = question.arguments, question.reader.path
-    codec = EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
-
-    def since(position: int) -> Iterator[Recorded]:
-        with LogReader(path, codec) as reader:
-            yield from reader.events(after=position)
-
-    def found(events: Sequence[Recorded]) -> tuple[Failure, ...]:
-        with LogReader(path, codec) as reader:
-            return failures(reader, events, partial(network_name, reader), log_end=end_of(reader))
-
-    first = max(0, question.reader.head - arguments.events) if arguments.events else 0
-    painter = Painter(living_at(question.reader, ALL_DECIDERS, first))
-    with server(Gallery(painter, since, found, arguments.events), arguments.host, arguments.port) as listening:
+    arguments = question.arguments
+    with server(LivePage(question.sources, arguments.events), arguments.host, arguments.port) as listening:
         address = f"http://{arguments.host}:{listening.server_address[1]}/"
         sys.stdout.write(f"{address}\n")
         sys.stdout.flush()

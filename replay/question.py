@@ -1,12 +1,14 @@
-"""The arguments, the log and the output of one run of `replay`."""
+"""The arguments, the logs and the output of one run of `replay`."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import sys
+from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,39 +18,75 @@ from engine.printable import printable_json
 from replay import render
 from replay.local_time import LocalTime
 from replay.log_end import end_of
-from replay.reader import LogReader
+from replay.logs import Source
+from replay.lookup import find_stream
 from replay.timestamps import SECOND_NS, Moment, MomentError, moment
-from replay.world import World, world_at
+from replay.world import NotFoundError, World, world_at
+
+T = TypeVar("T")
 
 
 class Question:
-    """One run of `replay`."""
+    """One run of `replay`, asked of one of its logs: by default of the first, to which positions refer."""
 
-    def __init__(self, arguments: argparse.Namespace, reader: LogReader, clock: Clock) -> None:
+    def __init__(self, arguments: argparse.Namespace, sources: Sequence[Source], clock: Clock, number: int = 0) -> None:
         self.arguments = arguments
-        self.reader = reader
+        self.sources = sources
+        self.reader, self.name, self.node_id = sources[number]
         self.clock = clock
         self.out = render.console()
 
     @cached_property
+    def each(self) -> list[Question]:
+        """The same question for every log."""
+        return [Question(self.arguments, self.sources, self.clock, number) for number in range(len(self.sources))]
+
+    @property
+    def of_swarm(self) -> Question:
+        """The same question for the swarm's log. Raises NotFoundError."""
+        for one in self.each:
+            if one.reader.is_of_cluster:
+                return one
+        raise NotFoundError("only managers have the log of a swarm: name the data root of one with --log")
+
+    def in_any_log(self, answer: Callable[[Question], T]) -> T:
+        """Return the answer of the first log that knows the object. Raises NotFoundError."""
+        errors = []
+        for one in self.each:
+            try:
+                return answer(one)
+            except NotFoundError as error:
+                errors.append(error)
+        raise max(errors, key=lambda error: len(str(error)))  # "several objects match" says more than "none does"
+
+    @cached_property
     def log_end(self) -> int:
-        """The time (ns) of the last event of a log that no longer grows, else 0."""
-        return end_of(self.reader)
+        """The time (ns) of the last event if no log grows any longer, else 0."""
+        ends = [end_of(source.reader) for source in self.sources]
+        return max(ends) if all(ends) else 0
 
     def moment(self, text: str, *, edge: int | None = None, early: bool = False) -> Moment:
         """Return a moment. Raises MomentError, also for a single moment that the log does not cover. early: accept a
         time before the log begins as its beginning, with a note on stderr."""
-        found = moment(text, self.reader, self.clock, edge=edge)
+        found = moment(text, self.sources[0].reader, self.clock, edge=edge)
         if found.is_now:
-            return replace(found, time_ns=self.log_end or found.time_ns)
-        if edge is None and not found.by_position:
+            found = replace(found, time_ns=self.log_end or found.time_ns)
+        elif edge is None and not found.by_position:
             self._require_covered(text, found.time_ns, early=early)
-        return found
+        return self.here(found)
+
+    def here(self, then: Moment) -> Moment:
+        """Convert a moment of the first log to one of this log, by its time."""
+        if self.reader is self.sources[0].reader:
+            return then
+        position = self.reader.head if then.is_now else self.reader.position_at(then.time_ns)
+        return replace(then, position=position, by_position=False)
 
     def _require_covered(self, text: str, time_ns: int, *, early: bool) -> None:
         """Times are printed without fractions, so the whole first and last seconds are accepted."""
         times = LocalTime(self.clock.now_ns())
-        first = next(self.reader.events(), None)
+        firsts = (next(source.reader.events(), None) for source in self.sources)
+        first = min(filter(None, firsts), key=lambda recorded: recorded.time_ns, default=None)
         if first is not None and time_ns < first.time_ns // SECOND_NS * SECOND_NS:
             begins = f"the log begins {times.at(first.time_ns)}"
             if not early:
@@ -74,3 +112,16 @@ class Question:
     def last(self, until: str) -> int:
         """Return the last position for `--until`, by default that of the latest event."""
         return self.moment(until, edge=1).position if until else self.reader.head
+
+    def stream(self, word: str) -> str:
+        """Return the stream that a word means in this log. Most are found by the ledger of names, others by reading the
+        whole log. Raises NotFoundError."""
+        with contextlib.suppress(NotFoundError):
+            found = find_stream(self.reader, word)
+            if found is not None:
+                return found
+        return self.world(tolerant=True).find(word)
+
+    def marked(self, document: dict[str, Any]) -> dict[str, Any]:
+        """Add the log's name to a JSON object, if there are several logs."""
+        return {"log": self.name, **document} if self.name else document

@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 from urllib.parse import quote
 
 from engine.aggregates.decider import Event, Recorded
@@ -28,6 +28,7 @@ UNREADABLE = (sqlite3.Error, UnicodeDecodeError)
 """The exceptions for a damaged file: Python cannot decode some of the names and messages that SQLite finds in it."""
 
 ROWS_AT_ONCE = 1024
+E = TypeVar("E", bound=Event)
 
 IS_CLUSTER = "SELECT 1 FROM sqlite_master WHERE name='raft_state'"
 COMMITTED = "SELECT last FROM entries WHERE entry=(SELECT committed FROM raft_state)"
@@ -139,6 +140,15 @@ class LogReader:
         yield from map(self._recorded, self.archive.rows_of(stream, 0, last))
         statement = f"{SELECT} WHERE originator_id=? AND rowid>? AND rowid<=? ORDER BY originator_version"
         yield from map(self._recorded, self._query(statement, stream, floor, last))
+
+    def latest(self, kind: type[E]) -> E | None:
+        """Return the newest event of a type."""
+        aggregate, topic = kind.NAME.partition(".")[0], f"{kind.NAME}@"
+        statement = f"{SELECT} WHERE originator_id>? AND originator_id<? AND topic GLOB ? ORDER BY +rowid DESC LIMIT 1"
+        sealed = (row for row in self.archive.rows_backwards(self.archive.floor) if row[3].startswith(topic))
+        row = next(self._query(statement, f"{aggregate}:", f"{aggregate};", f"{topic}*"), None) or next(sealed, None)
+        event = self._recorded(row).event if row else None
+        return event if isinstance(event, kind) else None
 
     def streams(self, *beginnings: str) -> set[str]:
         """Return the streams whose names begin with one of these texts."""

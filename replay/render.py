@@ -27,6 +27,7 @@ from replay.people import is_person, person
 from replay.rebuilt import Rebuilt
 from replay.signed_heads import Head
 from replay.stats import Stats
+from replay.swarm.words import with_node_names
 from replay.tables import Table
 from replay.to_plain import clock_time, human_size, with_short_ids, without_defaults
 from replay.why import Story
@@ -58,22 +59,27 @@ def console() -> Console:
     return _Console(highlight=False, soft_wrap=True, width=None if sys.stdout.isatty() else PIPE_WIDTH)
 
 
-def log_line(out: Console, recorded: Recorded, names: Labeller) -> None:
+def log_line(out: Console, recorded: Recorded, names: Labeller, where: str = "") -> None:
+    """where: the name of its log, padded."""
+    sentence = with_node_names(words.sentence(recorded), names.label)
     out.print(
-        f"[dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
-        f"[cyan]{escape(names.label(recorded.stream))}[/]  {escape(words.sentence(recorded))}  "
+        f"[magenta]{escape(where)}[/][dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
+        f"[cyan]{escape(names.label(recorded.stream))}[/]  {escape(sentence)}  "
         f"[dim]{escape(words.actor(recorded.cause.actor))}[/]"
     )
 
 
-def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime) -> None:
+def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime, where: str = "") -> None:
     """Print an event with a person's name, and without ids where there are names."""
     actor = recorded.cause.actor
-    label = with_short_ids(names.label(recorded.stream)).removeprefix("container ").partition(" (")[0]
+    label = with_short_ids(names.label(recorded.stream)).removeprefix("container ")
+    if recorded.kind != "node":  # hosts often have the same name
+        label = label.partition(" (")[0]
     line = Text.assemble(
         (f"{times.mark(recorded.time_ns)}  ", "dim"),
+        (printable(where), "magenta"),
         (f"{printable(label):<{LABEL_WIDTH}}  ", "cyan"),
-        printable(brief.sentence(recorded)),
+        printable(with_node_names(brief.sentence(recorded), names.label)),
         (f"  by {printable(person(actor))}" if is_person(actor) else "", "bold"),
     )
     out.print(line) if out.is_terminal else out.file.write(f"{line.plain}\n")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import shlex
 from argparse import Namespace
-from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -17,17 +16,21 @@ from msgspec.structs import replace
 from engine.aggregates.refusal import RequestRefused
 from replay import refusals, render
 from replay.arguments import Verbs
-from replay.failures import failures
+from replay.failures import Failure
 from replay.labels import Labels
 from replay.local_time import LocalTime
+from replay.log_end import end_of
 from replay.lookup import find_stream
+from replay.overview import failures_in
 from replay.question import Question
 from replay.reader import LogReader
 from replay.rebuilt import why_rebuilt
+from replay.swarm import objects
+from replay.swarm.why import SwarmStories
 from replay.timeline import Filter, timeline
 from replay.timestamps import MomentError
 from replay.to_plain import SECOND_NS, plain, record, rfc3339
-from replay.why import Story, network_name, steps, why
+from replay.why import Story, steps, why
 from replay.why_content import why_content
 from replay.why_shared import why_image, why_network, why_volume
 from replay.world import NotFoundError, World
@@ -37,12 +40,12 @@ LATELY_EVENTS_MAX = 20_000
 
 
 def add(verbs: Verbs) -> None:
-    about = "the cause of a container's end or state; also for images, networks and volumes"
+    about = "the cause of a container's end or state; also for images, networks, volumes and a swarm"
     asked = verbs.add(
         "why",
         about,
         question=_why,
-        examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default",
+        examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm",
         moments=True,
     )
     help_ = "a name or an id; without one, all failures of the last 24 hours are listed, oldest first"
@@ -58,13 +61,14 @@ def add(verbs: Verbs) -> None:
 
 
 def _why(question: Question) -> int:
-    arguments, reader = question.arguments, question.reader
+    arguments = question.arguments
     if not arguments.object:
         return _what_went_wrong(question)
     if arguments.since:
         raise MomentError("--since is for `replay why` without an object")
     times = LocalTime(question.clock.now_ns())
-    told = _with_refusals(question, arguments.object, times)
+    question, told = _in_best_log(question, arguments.object, times)
+    reader = question.reader
     if (arguments.all or arguments.json) and not told.steps:
         told = replace(told, steps=steps(tuple(timeline(reader, Filter(stream=told.stream)))))
     if arguments.json:
@@ -76,43 +80,55 @@ def _why(question: Question) -> int:
     return 0
 
 
-def _with_refusals(question: Question, word: str, times: LocalTime) -> Story:
-    """Explain an object, with the latest refused request that named it. That may be all that the log has of a name."""
-    reader, name = question.reader, word.removeprefix("/")
+def _in_best_log(question: Question, word: str, times: LocalTime) -> tuple[Question, Story]:
+    """An object of any log comes before a refused request that only named it."""
+    try:
+        question, told = question.in_any_log(lambda one: (one, _of_word(one, word, times)))
+    except NotFoundError:
+        latest = _latest_refusal(question.reader, word)
+        if latest is None:
+            raise
+        label = word.removeprefix("/")
+        return question, Story(stream=latest.last.stream, label=label, verdict=latest.sentence(times), failure=True)
+    latest = _latest_refusal(question.reader, word)
+    return question, replace(told, facts=(("refused", latest.sentence(times)), *told.facts)) if latest else told
+
+
+def _of_word(question: Question, word: str, times: LocalTime) -> Story:
+    if question.reader.is_of_cluster:
+        return SwarmStories(question.reader, question.sources, times).why(objects.find(question.reader, word))
+    stream = find_stream(question.reader, word)
+    return _of_stream(question, stream, times) if stream else _story(question, question.world(), word, times)
+
+
+def _latest_refusal(reader: LogReader, word: str) -> refusals.Refused | None:
+    """Return the latest refused request that named an object."""
+    name = word.removeprefix("/")
     lately = reader.events(after=max(0, reader.head - LATELY_EVENTS_MAX), kinds=("refusal",))
     named = (one for one in lately if isinstance(one.event, RequestRefused) and one.event.refusal.subject == name)
     first = next(named, None)
     since = reader.events(after=first.position - 1, kinds=refusals.KINDS) if first else ()
-    latest = next((each for each in reversed(refusals.refused(since)) if each.refusal.subject == name), None)
-    try:
-        stream = find_stream(reader, word)
-        told = _of_stream(question, stream, times) if stream else _story(question, question.world(), word, times)
-    except NotFoundError:
-        if latest is None:
-            raise
-        return Story(stream=latest.last.stream, label=name, verdict=latest.sentence(times), failure=True)
-    return replace(told, facts=(("refused", latest.sentence(times)), *told.facts)) if latest else told
+    return next((each for each in reversed(refusals.refused(since)) if each.refusal.subject == name), None)
 
 
 def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tuple[tuple[str, str], ...]:
     """Make the proposed command work for a log that was named, and leave it out if it is this one."""
     if arguments.all:
         return tuple(fact for fact in facts if fact[0] != "more")
-    if "log" not in arguments:
-        return facts
-    program = f"replay --log {shlex.quote(arguments.log)} "
+    program = "replay " + "".join(f"--log {shlex.quote(path)} " for path in arguments.named)
     return tuple((name, program + text.removeprefix("replay ") if name == "more" else text) for name, text in facts)
 
 
 def _what_went_wrong(question: Question) -> int:
     """Answer `replay why` without an object: list the failures of the last day, or of the log's last day."""
-    reader, log_end, now = question.reader, question.log_end, question.clock.now_ns()
-    since = question.arguments.since
-    first = question.first(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
-    first = max(first, reader.head - LATELY_EVENTS_MAX)
-    events = list(reader.events(after=first - 1))
-    newest_first = failures(reader, events, partial(network_name, reader), log_end=log_end)
-    found = sorted(newest_first, key=attrgetter("since_ms"))
+    log_end, now, since = question.log_end, question.clock.now_ns(), question.arguments.since
+    found: list[Failure] = []
+    for one in question.each:
+        reader, where = one.reader, one.name and f"{one.name}: "
+        first = one.first(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
+        events = list(reader.events(after=max(first, reader.head - LATELY_EVENTS_MAX) - 1))
+        found += [replace(each, text=where + each.text) for each in failures_in(reader, one.sources, events)]
+    found.sort(key=attrgetter("since_ms"))
     if question.arguments.json:
         question.print_json([plain(failure) for failure in found])
     else:
@@ -155,7 +171,7 @@ def _story(question: Question, world: World, word: str, times: LocalTime) -> Sto
 
 
 def _of_stream(question: Question, stream: str, times: LocalTime) -> Story:
-    reader, log_end = question.reader, question.log_end
+    reader, log_end = question.reader, end_of(question.reader)
     if not stream.startswith("container:"):
         told = _of_shared(reader, stream, times)
         end = f"{times.mark(log_end)}; later changes are not in it"

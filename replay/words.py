@@ -19,6 +19,7 @@ from engine.aggregates.values.ids import short
 from replay.people import PEER
 from replay.reader import name_of
 from replay.refusals import attempt, reason
+from replay.swarm.words import of_swarm
 from replay.to_plain import clock_time, human_duration, payload, plain
 from replay.world import familiar
 
@@ -45,7 +46,7 @@ def actor(text: str) -> str:
 def sentence(recorded: Recorded) -> str:
     """Describe an event without its actor and time; the subject is the stream, which the user sees beside it."""
     event = recorded.event
-    return _of_container(event) or _of_others(event) or _of_engine(event) or _of_any(event)
+    return _of_container(event) or _of_others(event) or _of_engine(event) or of_swarm(event) or _of_any(event)
 
 
 def _of_container(event: Event) -> str:

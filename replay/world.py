@@ -26,7 +26,7 @@ from replay.reader import LogReader, UnknownEvent
 PEOPLE_KINDS = ("container", "image", "network", "volume", "exec", "node", "secret", "config")
 """Aggregates whose objects users name, in the order of the search. The others are ledgers."""
 
-SINGLE = {"daemon": "engine", "drift": "host", "refusal": "a client"}
+SINGLE = {"cluster": "swarm", "membership": "engine", "daemon": "engine", "drift": "host", "refusal": "a client"}
 """Aggregates whose objects users do not tell apart, and their name for users."""
 
 

@@ -219,6 +219,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     managers: frozenset[NodeID] = frozenset()
     history: str = ""
     term: int = 0
+    leader: NodeID = NodeID("")
 
     @property
     def signing_root(self) -> RootCertificate | None:
@@ -270,7 +271,7 @@ def evolve(state: ClusterState, event: ClusterEvent) -> ClusterState:
                 manager_token=event.manager_token,
             )
         case ClusterLed():
-            return replace(state, term=event.term)
+            return replace(state, term=event.term, leader=event.node_id)
         case ClusterForked():
             return replace(state, history=event.history, managers=state.managers - frozenset(event.lost))
         case ClusterManagerAdded():

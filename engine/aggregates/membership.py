@@ -198,7 +198,7 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
                 history=event.history,
             )
         case MembershipForked():
-            return replace(state, history=event.history, addresses=event.addresses)
+            return replace(state, history=event.history, addresses=event.addresses, told=0)
         case MembershipRoleChanged():
             return replace(state, peer=event.peer, history=event.history or state.history, told=0)
         case MembershipManagersChanged():

@@ -17,6 +17,10 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event, Rejected
 from engine.aggregates.values.cluster import NodeDescription, NodeID, NodeSpec, Role, check_version, refused
 
+STOPPED = "the node has stopped"
+SILENT = "heartbeat failure"
+"""Reasons why a node is down."""
+
 
 class NodeCommand(Command, frozen=True, kw_only=True):
     node_id: NodeID

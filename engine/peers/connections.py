@@ -97,6 +97,7 @@ class PeerConnections:
         last_warning = ""
         try:
             while trio.current_time() - outbox.used_at < IDLE_S:
+                again_at = trio.current_time() + AGAIN_S
                 try:
                     await self._feed(peer, outbox)
                 except PortError as error:
@@ -104,7 +105,7 @@ class PeerConnections:
                         logger.warning("manager %s: %s", peer, error.message)
                     last_warning = error.message
                 outbox.queue.clear()
-                await trio.sleep(AGAIN_S)
+                await trio.sleep_until(again_at)
         finally:
             del self._outboxes[peer]
 

@@ -22,7 +22,7 @@ _shtab_replay_bisect_option_strings=(-h --help --log --json)
 _shtab_replay_fork_option_strings=(-h --help --log --json --what-if --without --until)
 _shtab_replay_verify_option_strings=(-h --help --log --json --expect --head --signer --against)
 _shtab_replay_head_option_strings=(-h --help --log --json --key)
-_shtab_replay_backup_option_strings=(-h --help --log --json --keys)
+_shtab_replay_backup_option_strings=(-h --help --log --json --keys --swarm-until)
 _shtab_replay_stats_option_strings=(-h --help --log --json)
 _shtab_replay_option_strings=(-h --help --log --json --version)
 
@@ -33,7 +33,7 @@ _shtab_replay_show_pos_0_COMPGEN=_replay_objects
 _shtab_replay_blame_pos_0_COMPGEN=_replay_objects
 _shtab_replay_bisect_pos_0_COMPGEN=_replay_objects
 
-_shtab_replay_at_pos_1_choices=(ps images networks volumes inspect)
+_shtab_replay_at_pos_1_choices=(ps images networks volumes nodes secrets configs inspect)
 _shtab_replay_completion_pos_0_choices=(bash zsh)
 _shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export completion show blame bisect fork verify head backup stats)
 

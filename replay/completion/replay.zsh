@@ -25,7 +25,7 @@ _shtab_replay_commands() {
     show:'An object and its events.'
     stats:'Number and size of events.'
     verify:'Check the log'"'"'s hashes.'
-    why:'The cause of a container'"'"'s end or state; also for images, networks and volumes.'
+    why:'The cause of a container'"'"'s end or state; also for images, networks, volumes and a swarm.'
     why-rebuilt:'Why a build did steps again: the last one, or one by its id or its image'"'"'s name.'
   )
   _describe 'replay commands' _commands
@@ -33,7 +33,7 @@ _shtab_replay_commands() {
 
 _shtab_replay_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   "(- : *)--version[show program\'s version number and exit]"
 )
@@ -43,11 +43,11 @@ _shtab_replay_defaults_added=0
 
 _shtab_replay_at_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-a,--all}"[for ps\: also containers that were not running]"
   ":MOMENT:"
-  ":view:(ps images networks volumes inspect)"
+  ":view:(ps images networks volumes nodes secrets configs inspect)"
   ":for inspect\: a name, an id, or its beginning:"
 )
 
@@ -56,9 +56,10 @@ _shtab_replay_at_defaults_added=0
 
 _shtab_replay_backup_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   "--keys[also copy the keys of encrypted values\; keep such a copy secret]"
+  "--swarm-until[cut the copy of the swarm\'s log after a time or one of its positions (\@412), to restore that state]:MOMENT:"
   ":it must be empty, or not exist:"
 )
 
@@ -67,7 +68,7 @@ _shtab_replay_backup_defaults_added=0
 
 _shtab_replay_bisect_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   ":OBJECT:_replay_objects"
   ":PREDICATE:"
@@ -78,7 +79,7 @@ _shtab_replay_bisect_defaults_added=0
 
 _shtab_replay_blame_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   ":OBJECT:_replay_objects"
   ":only this field and the fields below it:"
@@ -89,7 +90,7 @@ _shtab_replay_blame_defaults_added=0
 
 _shtab_replay_completion_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   ":shell:(bash zsh)"
 )
@@ -99,7 +100,7 @@ _shtab_replay_completion_defaults_added=0
 
 _shtab_replay_diff_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-a,--all}"[also execs, transfers, and reserved names and ports]"
   ":BEFORE:"
@@ -111,7 +112,7 @@ _shtab_replay_diff_defaults_added=0
 
 _shtab_replay_export_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-o,--output}"[the file to write\; - is standard output]:FILE:"
   "--since[only events from then on]:MOMENT:"
@@ -123,7 +124,7 @@ _shtab_replay_export_defaults_added=0
 
 _shtab_replay_fork_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   "*--what-if[the request, as for the docker CLI\: \'rm -f web\', \'run -d --name web -p 80\:80 app\:v2\']:COMMAND:"
   "*--without[without the request that led to this event]:POSITION:"
@@ -136,7 +137,7 @@ _shtab_replay_fork_defaults_added=0
 
 _shtab_replay_head_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   "--key[the ed25519 key, created at first use (default\: head-key.pem beside a running engine\'s log)]:FILE:"
 )
@@ -146,7 +147,7 @@ _shtab_replay_head_defaults_added=0
 
 _shtab_replay_log_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-a,--all}"[also the engine\'s bookkeeping, with positions and ids]"
   "--object[the same as the argument]:OBJECT:_replay_objects"
@@ -165,7 +166,7 @@ _shtab_replay_log_defaults_added=0
 
 _shtab_replay_report_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-o,--output}"[the file to write\; - is standard output]:FILE:"
   "--events[the number of events on the page (20000)\; 0 is all]:N:"
@@ -178,7 +179,7 @@ _shtab_replay_report_defaults_added=0
 
 _shtab_replay_serve_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   "--host[address to listen on (127.0.0.1)\; there is no authentication]:host:"
   "--port[port to listen on (8421)\; 0 chooses one]:port:"
@@ -191,7 +192,7 @@ _shtab_replay_serve_defaults_added=0
 
 _shtab_replay_show_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   ":OBJECT:_replay_objects"
 )
@@ -201,7 +202,7 @@ _shtab_replay_show_defaults_added=0
 
 _shtab_replay_stats_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
 )
 
@@ -210,7 +211,7 @@ _shtab_replay_stats_defaults_added=0
 
 _shtab_replay_verify_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   "--expect[a position and its seal, as an earlier verify printed them]:POSITION:SEAL:"
   "*--head[signed heads that were kept elsewhere]:FILE|VALUE:"
@@ -223,7 +224,7 @@ _shtab_replay_verify_defaults_added=0
 
 _shtab_replay_why_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-a,--all}"[also print all its events]"
   "--since[without an object\: list the failures since then]:MOMENT:"
@@ -235,7 +236,7 @@ _shtab_replay_why_defaults_added=0
 
 _shtab_replay_why_rebuilt_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
-  "--log[the log, or its directory (default\: that of the running engine)]:PATH:"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   ":BUILD:"
   ":part of what it is called:"

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from engine.aggregates.cluster import ClusterForked, ClusterState
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
@@ -20,6 +21,7 @@ from engine.aggregates.drift import DriftLeft
 from engine.aggregates.exec import ExecState
 from engine.aggregates.image import ImageState
 from engine.aggregates.network import NetworkCreateFailed, NetworkState
+from engine.aggregates.node import SILENT, NodeState, NodeWentDown
 from engine.aggregates.refusal import RequestRefused
 from engine.aggregates.transfer import TransferFailed
 from engine.aggregates.values.health import HealthStatus
@@ -29,15 +31,16 @@ from replay import words
 from replay.failures import Failure
 from replay.people import is_person
 from replay.reader import name_of
+from replay.swarm.words import BOOKKEEPING, with_node_names
 from replay.to_plain import with_short_ids
-from replay.world import World, familiar
+from replay.world import SINGLE, World, familiar
 
-LANES = ("container", "network", "image", "volume", "daemon")
+LANES = ("container", "network", "image", "volume", "daemon", "cluster", "node", "secret", "config")
 REFUSALS = "refusal:all"
 """The one row of all refused requests."""
 _FAILURES = (
     c.ContainerStartFailed, c.ContainerOutOfMemory, c.ContainerConnectFailed, c.ContainerFillFailed, SupervisorLost,
-    NetworkCreateFailed, TransferFailed, DriftLeft,
+    NetworkCreateFailed, TransferFailed, DriftLeft, ClusterForked,
 )  # fmt: skip
 _STARTS = ("start-up", "recovery")
 """The correlations of start-ups. They are the same at each start, and not requests."""
@@ -46,7 +49,7 @@ _POSITION = re.compile(r"@(\d+)")
 
 class Lane(msgspec.Struct, kw_only=True):
     """The row of one object. label: its latest name. names: all its names. status, says: its state before the first
-    event."""
+    event. node: the id of the node to which it belongs. group: that node's name, or the log's."""
 
     stream: str
     kind: str
@@ -54,11 +57,14 @@ class Lane(msgspec.Struct, kw_only=True):
     names: list[str] = []
     status: str = ""
     says: tuple[tuple[str, str], ...] = ()
+    node: str = ""
+    group: str = ""
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
     """One event. lane, actor: indexes. cause: the position of the event that caused it, or 0. status, says: the
-    object's state after the event, "" if it no longer exists. bad: the event is a failure."""
+    object's state after the event, "" if it no longer exists. bad: the event is a failure. source: its log and
+    its position there, on a page of several logs."""
 
     position: int
     time_ms: float
@@ -73,6 +79,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     says: tuple[tuple[str, str], ...]
     ended: bool
     bad: bool = False
+    source: str = ""
 
 
 class Picture(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,7 +109,7 @@ class Painter:
             if not world.ended(stream):
                 lane = self._lane(stream)
                 if lane is not None and self._lanes[lane].stream == stream:
-                    self._lanes[lane].status, self._lanes[lane].says = status_of(state), _said(state)
+                    self._lanes[lane].status, self._lanes[lane].says = self._status(state), _said(state)
 
     @property
     def position(self) -> int:
@@ -115,7 +122,7 @@ class Painter:
             if isinstance(recorded.event, DaemonStarted):
                 self._host = recorded.event.host_name or self._host
             lane = self._lane(recorded.stream)
-            if lane is not None:
+            if lane is not None and not isinstance(recorded.event, BOOKKEEPING):
                 self._marks.append(self._mark(recorded, lane, bad=is_failure(recorded.event, before)))
 
     def picture(self, *, after: int = 0, events_max: int = 0) -> Picture:
@@ -125,8 +132,12 @@ class Painter:
         for lane in self._lanes:
             lane.names = [familiar(name) for name in self._world.names.get(lane.stream, {})]
             key = lane.stream.partition(":")[2]
-            nameless = "refusals" if lane.stream == REFUSALS else "engine" if lane.kind == "engine" else short(key)
+            nameless = (
+                "refusals" if lane.stream == REFUSALS else lane.kind if lane.kind in SINGLE.values() else short(key)
+            )
             lane.label = lane.names[-1] if lane.names else nameless
+            lane.node = key if lane.kind == "node" else getattr(self._world.states.get(lane.stream), "node_id", "")
+            lane.group = self._world.label(f"node:{lane.node}") if lane.node else ""
         return Picture(
             lanes=tuple(self._lanes),
             actors=tuple(words.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
@@ -148,25 +159,31 @@ class Painter:
             return None
         if stream not in self._by_stream:
             self._by_stream[stream] = len(self._lanes)
-            self._lanes.append(Lane(stream=stream, kind="engine" if kind == "daemon" else kind))
+            self._lanes.append(Lane(stream=stream, kind=SINGLE.get(kind, kind)))
         return self._by_stream[stream]
+
+    def _status(self, state: object) -> str:
+        if isinstance(state, ClusterState) and state.leader:
+            return f"led by {self._world.label(f'node:{state.leader}').removeprefix('node ')}"
+        return status_of(state)
 
     def _mark(self, recorded: Recorded, lane: int, *, bad: bool) -> Mark:
         stream = self._lanes[lane].stream
         state = self._world.states.get(stream)
         ended = state is not None and self._world.ended(stream)
         cause = _POSITION.match(recorded.cause.causation)
+        sentence = with_node_names(with_short_ids(words.sentence(recorded)), self._world.label)
         return Mark(
             position=recorded.position,
             time_ms=recorded.time_ns / 1e6,
             lane=lane,
             name=name_of(recorded.event),
-            sentence=("exec: " if recorded.kind == "exec" else "") + with_short_ids(words.sentence(recorded)),
+            sentence=("exec: " if recorded.kind == "exec" else "") + sentence,
             actor=self._actors.setdefault(recorded.cause.actor, len(self._actors)),
             correlation="" if recorded.cause.correlation in _STARTS else recorded.cause.correlation,
             cause=int(cause[1]) if cause else 0,
             asked="" if cause else recorded.cause.causation,
-            status="" if ended or state is None else status_of(state),
+            status="" if ended or state is None else self._status(state),
             says=() if ended or state is None else _said(state),
             ended=ended,
             bad=bad,
@@ -188,6 +205,8 @@ def is_failure(event: Event, before: Any) -> bool:
             return event.status is HealthStatus.UNHEALTHY
         case RequestRefused():
             return event.refusal.denied
+        case NodeWentDown():
+            return event.message == SILENT
         case DaemonStarted():
             return event.crashed
         case _:
@@ -220,6 +239,13 @@ def says(state: Any) -> Iterable[tuple[str, str]]:
             yield "driver", state.settings.driver
             yield "subnet", ", ".join(pool.subnet for pool in state.settings.pools)
             yield "members", str(len(state.endpoints))
+        case ClusterState():
+            yield "term", str(state.term)
+            yield "managers", str(len(state.managers))
+        case NodeState():
+            yield "role", state.spec.role.value
+            yield "availability", state.spec.availability.value
+            yield "address", state.address
         case ImageState():
             yield "names", ", ".join(map(familiar, sorted(state.references)))
         case VolumeState():

@@ -92,7 +92,7 @@ class Chart {
       this.labels(from, to);
     });
     this.clipped(this.label, AXIS, this.width, () => {
-      for (let row = from; row < to; row++) this.bars(row);
+      for (let row = from; row < to; row++) if (this.picture.lanes[this.rows[row]].kind === "swarm") this.leaders(row); else this.bars(row);
       this.arrows();
       for (let row = from; row < to; row++) this.dots(row);
     });
@@ -111,11 +111,34 @@ class Chart {
     for (let row = from; row < to; row++) {
       const lane = this.picture.lanes[this.rows[row]];
       pen.fillStyle = this.css("--ink");
-      let text = lane.label;
-      while (text.length > 3 && pen.measureText(text).width > this.label - 16) text = `${text.slice(0, -2)}…`;
-      pen.fillText(text, 10, this.py(row));
+      // The first row of a group names it; the others are indented.
+      const heads = lane.group && (!row || this.picture.lanes[this.rows[row - 1]].group !== lane.group);
+      const left = lane.group && !heads ? 22 : 10, text = !heads ? lane.label : lane.kind === "node" ? lane.group : `${lane.group}: ${lane.label}`;
+      pen.save();
+      if (heads) pen.font = `600 ${pen.font}`;
+      pen.fillText(this.fitted(text, this.label - left - 6), left, this.py(row));
+      if (heads) { pen.fillStyle = this.css("--still"); pen.fillRect(0, this.py(row) - LANE / 2, this.width, 1); }
+      pen.restore();
     }
     if (!this.rows.length) { pen.fillStyle = this.css("--soft"); pen.fillText("Nothing that these filters let through.", 14, AXIS + 20); }
+  }
+
+  fitted(text, width) {
+    while (text.length > 3 && this.pen.measureText(text).width > width) text = `${text.slice(0, -2)}…`;
+    return text;
+  }
+
+  // The swarm's row has one band for each leader, with its name.
+  leaders(row) {
+    const pen = this.pen, y = this.py(row), status = (number) => this.marks[number].status;
+    const changes = this.byRow[row].filter((number, place, all) => /^led/.test(status(number)) && (!place || status(all[place - 1]) !== status(number)));
+    changes.forEach((number, place) => {
+      const left = Math.max(this.label, this.px(number)), width = (place + 1 < changes.length ? this.px(changes[place + 1]) : this.width) - left;
+      if (width <= 0) return;
+      pen.globalAlpha = 0.25; pen.fillStyle = this.css(place % 2 ? "--img" : "--net"); pen.fillRect(left, y - 10, width, 20);
+      pen.globalAlpha = 1; pen.fillStyle = this.css("--ink");
+      if (width > 50) pen.fillText(this.fitted(width > 130 ? status(number) : status(number).replace("led by ", ""), width - 16), left + 10, y);
+    });
   }
 
   // The state of an object between two of its events, by colour.
@@ -189,7 +212,8 @@ class Chart {
 
 // Returns the style sheet's name of an object's colour.
 function colourOf(kind, mark) {
-  if (kind !== "container") return { network: "--net", image: "--img", volume: "--vol" }[kind] || "--still";
+  if (kind === "node") return mark.status === "ready" ? "--running" : mark.bad ? "--bad" : "--still";
+  if (kind !== "container" && kind !== "task") return { network: "--net", image: "--img", volume: "--vol" }[kind] || "--still";
   if (/unhealthy|dead/.test(mark.status) || (mark.bad && !/^running/.test(mark.status))) return "--bad";
   if (/^running/.test(mark.status)) return "--running";
   return /restart|stop|start|paus|remov/.test(mark.status) ? "--warm" : "--still";

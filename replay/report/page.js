@@ -2,7 +2,7 @@
 // which hide events, do not change it. `replay serve` adds new events.
 (() => {
   const $ = (id) => document.getElementById(id);
-  const KINDS = ["container", "network", "image", "volume", "engine"], ROWS_MAX = 100, FAILURES_FIRST = 5;
+  const KINDS = ["swarm", "node", "service", "task", "secret", "config", "container", "network", "image", "volume", "engine"], ROWS_MAX = 100, FAILURES_FIRST = 5;
   let picture = JSON.parse($("data").textContent), marks = picture.marks;
   let shown = [], byPosition = new Map(), effects = new Map(), ofLane = [];
   let now = marks.length ? marks[marks.length - 1].position : 0, chosen = null, timer = null, allFailures = false;
@@ -54,10 +54,12 @@
   function filter() {
     const word = $("object").value.trim().toLowerCase(), actor = $("actor").value;
     const kinds = new Set([...document.querySelectorAll("#kinds input:checked")].map((box) => box.value));
-    wanted = picture.lanes.map((one) => kinds.has(one.kind) && (!word || [one.stream, ...one.names].some((name) => name.toLowerCase().includes(word))));
+    wanted = picture.lanes.map((one) => kinds.has(one.kind) && (!word || [one.stream, one.group, ...one.names].some((name) => name.toLowerCase().includes(word))));
     shown = marks.filter((mark) => wanted[mark.lane] && (actor === "" || mark.actor === +actor));
     const used = new Set(shown.map((mark) => mark.lane));
-    const rows = [...used].sort((a, b) => KINDS.indexOf(picture.lanes[a].kind) - KINDS.indexOf(picture.lanes[b].kind) || a - b);
+    const group = (lane) => picture.lanes[lane].group, groups = new Set([...used].map(group));
+    picture.lanes.forEach((one, lane) => { if (one.kind === "node" && groups.has(one.group)) used.add(lane); });
+    const rows = [...used].sort((a, b) => group(a).localeCompare(group(b)) || KINDS.indexOf(picture.lanes[a].kind) - KINDS.indexOf(picture.lanes[b].kind) || a - b);
     chart.show(shown, rows, picture, $("shorten").checked);
     $("slider").max = Math.max(0, shown.length - 1);
     update(false);
@@ -91,7 +93,7 @@
 
   function state() {
     const out = [], current = chosen && byPosition.has(chosen.position) ? chosen.lane : -1;
-    for (const kind of KINDS.slice(0, 4)) {
+    for (const kind of KINDS.slice(0, -1)) {
       const living = [];
       picture.lanes.forEach((one, number) => {
         if (one.kind !== kind || !wanted[number]) return;
@@ -119,7 +121,7 @@
     $("event").className = chosen.bad ? "bad" : "";
     $("event").innerHTML = `<h3>${escape(laneOf(chosen).label)} ${escape(chosen.sentence)}</h3>${failure ? `<p>${escape(failure.text)}</p>` : ""}
       <dl><dt>when</dt><dd>${short(chosen.time_ms)} ${zone(chosen.time_ms)}</dd><dt>who</dt><dd>${escape(picture.actors[chosen.actor])}</dd>${asked}
-      ${cause ? `<dt>because</dt><dd>${link(cause)}</dd>` : ""}<dt>event</dt><dd>@${chosen.position} ${escape(chosen.name)}</dd></dl>
+      ${cause ? `<dt>because</dt><dd>${link(cause)}</dd>` : ""}<dt>event</dt><dd>${escape(chosen.source || `@${chosen.position}`)} ${escape(chosen.name)}</dd></dl>
       ${list("Led to", led)}${list("Same request", others)}`;
   }
 
@@ -146,7 +148,7 @@
   // -- hands -------------------------------------------------------------------------------------------------------
   function listen() {
     $("kinds").insertAdjacentHTML("beforeend", KINDS.filter((kind) => picture.lanes.some((one) => one.kind === kind))
-      .map((kind) => `<label><input type="checkbox" value="${kind}" checked>${kind}${kind === "engine" ? "" : "s"}</label>`).join(""));
+      .map((kind) => `<label><input type="checkbox" value="${kind}" checked>${kind}${kind === "engine" || kind === "swarm" ? "" : "s"}</label>`).join(""));
     for (const id of ["object", "actor", "shorten", "kinds"]) $(id).addEventListener("input", filter);
     $("filters").addEventListener("submit", (event) => event.preventDefault());
     $("slider").addEventListener("input", () => move(+$("slider").value));

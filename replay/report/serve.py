@@ -6,36 +6,29 @@ may be restarted.
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
-from msgspec.structs import replace
-
-from engine.aggregates.decider import Recorded
 from engine.eventlog.codec import LogError
-from replay.failures import Failure
-from replay.report.model import Painter, Picture
+from replay.logs import Source, full_codec
+from replay.reader import LogReader
+from replay.report.gallery import Gallery
+from replay.report.model import Picture
 from replay.report.page import data, page
 
-Since = Callable[[int], Iterable[Recorded]]
-"""Returns the events after a position. Raises LogError."""
-Find = Callable[[Sequence[Recorded]], tuple[Failure, ...]]
-"""Returns the failures among some events. Raises LogError."""
 
-
-class Gallery:
+class LivePage:
     """Builds the page for several browsers at once."""
 
-    def __init__(self, painter: Painter, since: Since, find: Find, events_max: int) -> None:
-        self._painter = painter
-        self._since = since
-        self._find = find
+    def __init__(self, sources: Sequence[Source], events_max: int) -> None:
+        after = [max(0, source.reader.head - events_max) if events_max else 0 for source in sources]
+        self._gallery = Gallery(sources, after, events_max)
+        self._sources = sources
+        self._codec = full_codec()
         self._events_max = events_max
-        self._events: deque[Recorded] = deque(maxlen=events_max or None)
-        self._failures: tuple[Failure, ...] = ()
         self._lock = threading.Lock()
 
     def page(self) -> bytes:
@@ -45,16 +38,15 @@ class Gallery:
         return data(self._picture(after=after)).encode()
 
     def _picture(self, *, after: int = 0, events_max: int = 0) -> Picture:
-        with self._lock:
-            fresh = list(self._since(self._painter.position))
-            self._painter.take(fresh)
-            self._events.extend(fresh)
-            if fresh:
-                self._failures = self._find(list(self._events))
-            return replace(self._painter.picture(after=after, events_max=events_max), failures=self._failures)
+        with self._lock, contextlib.ExitStack() as stack:
+            # The swarm's log goes when its node leaves.
+            present = [one for one in self._sources if one is self._sources[0] or one.reader.path.exists()]
+            readers = [stack.enter_context(LogReader(one.reader.path, self._codec)) for one in present]
+            self._gallery.read([one._replace(reader=reader) for one, reader in zip(present, readers, strict=True)])
+            return self._gallery.picture(after=after, events_max=events_max)
 
 
-def server(gallery: Gallery, host: str, port: int) -> ThreadingHTTPServer:
+def server(live: LivePage, host: str, port: int) -> ThreadingHTTPServer:
     """Return a server that is bound but not yet serving. It refuses requests for other host names, which a page from
     elsewhere could make a browser send."""
 
@@ -69,9 +61,9 @@ def server(gallery: Gallery, host: str, port: int) -> ThreadingHTTPServer:
             try:
                 match target.path:
                     case "/":
-                        self._answer("text/html; charset=utf-8", gallery.page())
+                        self._answer("text/html; charset=utf-8", live.page())
                     case "/data":
-                        self._answer("application/json", gallery.data(int(after) if after.isdecimal() else 0))
+                        self._answer("application/json", live.data(int(after) if after.isdecimal() else 0))
                     case _:
                         self.send_error(404)
             except LogError as error:

@@ -65,6 +65,7 @@ class Agent:
         self._take = take
         self._period_s = HEARTBEAT_S
         self._pause = trio.CancelScope()
+        self._turns = count()
         self._leader = ""
         self.admitted = trio.Event()
         """Set when the first orders since the node's start have arrived."""
@@ -77,13 +78,13 @@ class Agent:
 
     async def run(self) -> None:
         """Run until cancelled, or until `say_goodbye`."""
-        last_warning, turns = "", count()
+        last_warning = ""
         while not self._leaving.is_set():
             named, self._leader = self._leader, ""
             addresses = await self._managers()
             try:
                 if named or addresses:
-                    await self._session(named or addresses[next(turns) % len(addresses)])
+                    await self._session(named or addresses[next(self._turns) % len(addresses)])
             except PortError as error:
                 self.trouble = error.message
                 self.ousted |= error.message == OLD_HISTORY
@@ -147,6 +148,7 @@ class Agent:
             if orders.period_s != self._period_s:
                 self._pause.cancel()
             self.trouble, self.ousted, self._period_s = "", False, orders.period_s
+            self._turns = count()
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate)
             self.admitted.set()

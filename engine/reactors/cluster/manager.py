@@ -20,7 +20,7 @@ from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.membership import SELF, MembershipState
-from engine.aggregates.node import NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
+from engine.aggregates.node import STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID, Role
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.bulkhead import run_forever
@@ -45,7 +45,7 @@ from engine.reactors.cluster.gate import Gate
 from engine.reactors.cluster.identity import NodeIdentity, utc
 from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
-from engine.reactors.cluster.sessions import STOPPED, Sessions
+from engine.reactors.cluster.sessions import Sessions
 from engine.reactors.cluster.settings import Settings
 
 READ_S = 2.0
@@ -266,18 +266,16 @@ class Manager:
         self.log.node.lost(peer)
 
     async def _find_leader(self) -> Sequence[str]:
-        """For this node's session: waits while it is the leader itself. A manager that hears from no leader asks all
-        others, because it may have been demoted while it was away."""
-        node = self.log.node
-        while True:
-            if self.leader_address and self.log.leader != self.log.id:
-                return [self.leader_address]
+        """For this node's session: waits while it is the leader itself. The other managers follow the leader in the
+        list, because one that was demoted hears of no further election."""
+        while self.log.leader in (None, self.log.id):
             with trio.move_on_after(LEADERLESS_S) as waiting:
-                await node.changed.wait()
-            if waiting.cancelled_caught and self.log.leader != self.log.id:
-                known = {each.manager_address for each in self.views.nodes if each.peer}
-                known.update(self._context.application.state(MEMBERSHIP, SELF).managers)
-                return sorted(known - {self.addresses.advertise})
+                await self.log.node.changed.wait()
+            if waiting.cancelled_caught and self.log.leader is None:
+                break
+        known = {each.manager_address for each in self.views.nodes if each.peer}
+        known.update(self._context.application.state(MEMBERSHIP, SELF).managers)
+        return sorted(known - {self.addresses.advertise}, key=lambda address: (address != self.leader_address, address))
 
     # -- this node in the log ------------------------------------------------------------------------------------------
 

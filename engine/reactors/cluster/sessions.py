@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
+from engine.aggregates.node import SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import NodeID
 from engine.errors import PortError
 from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, ManagerKeys, Orders, Refused, Report
@@ -27,7 +27,6 @@ MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
 WATCH_S = 1.0
 PERIOD_S_MIN = 0.1
-STOPPED = "the node has stopped"
 
 
 class Sessions:
@@ -132,7 +131,7 @@ class Sessions:
     async def _report_down(self, node: NodeState) -> None:
         if node.status is not NodeStatus.DOWN:
             at = self._manager.now_ns()
-            await self._execute(ReportNodeDown(node_id=node.id, at=at, message="heartbeat failure"))
+            await self._execute(ReportNodeDown(node_id=node.id, at=at, message=SILENT))
 
 
 class _Session:

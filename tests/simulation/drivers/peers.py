@@ -131,7 +131,10 @@ class _End(trio.abc.Stream):
         if self._breaks_at <= now:
             raise trio.BrokenResourceError("connection reset")
         if self.other._closed:
-            self._break(now + LOST_S)
+            is_back = any(host == self.host for host, _ in switch.listeners) and switch.passes(
+                self._owner.address, self.host
+            )
+            self._break(now + (0.001 + switch.delay_s if is_back else LOST_S))
         self.other._put(bytes(data))
         if switch.double and _is_of_raft(data) and switch.random.random() < switch.double:
             self.other._put(self._earlier or bytes(data))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import shutil
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -98,6 +99,11 @@ class Host(Lives):
         if cluster.exists():
             lost = () if "views.db" in ways else ("views.db*", "*.new")
             shutil.copytree(cluster, self.disk / "cluster", ignore=shutil.ignore_patterns("*-shm", *lost))
+
+    def stay_down(self) -> None:
+        """Kill the engine, and do not start it before `heal`."""
+        self.down_s = math.inf
+        self.die()
 
     def cut_power(self) -> None:
         """Files that were not synced are lost, and no connection is closed."""

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import trio
+import trio.testing
 
 from engine.aggregates.node import NodeStatus
 from engine.aggregates.values.cluster import Role
 from engine.planning.swarm import LocalState
 from tests.simulation.drivers.peers import Switch
+from tests.simulation.simulation import determined
 from tests.simulation.swarm.hosts import Host, on_hosts
 
 REST_S_MAX = 90.0
@@ -127,3 +129,16 @@ async def simulated_swarm(root: Path, size: int, random: Random) -> AsyncIterato
                 for host in swarm.hosts:
                     host.machine.close()
                 machines.cancel_scope.cancel()
+
+
+def play(root: Path, size: int, story: Callable[[Swarm], Awaitable[None]]) -> Swarm:
+    """Run a story on a virtual clock. Return the stopped swarm, whose files can be read."""
+
+    async def main() -> Swarm:
+        async with simulated_swarm(root, size, Random(1)) as swarm:
+            with trio.fail_after(10 * REST_S_MAX):
+                await story(swarm)
+        return swarm
+
+    with determined(1):
+        return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

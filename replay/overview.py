@@ -1,0 +1,22 @@
+"""The failures in any kind of log, for `replay why` without an object and for the report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from engine.aggregates.decider import Recorded
+from replay.failures import Failure, failures
+from replay.local_time import LocalTime
+from replay.log_end import end_of
+from replay.logs import Source
+from replay.reader import LogReader
+from replay.swarm.why import SwarmStories
+from replay.why import network_name
+
+
+def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[Recorded]) -> tuple[Failure, ...]:
+    """Return the failures among consecutive events of one of the logs, newest first."""
+    if events and reader.is_of_cluster:
+        return tuple(SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False)).failures(events))
+    return failures(reader, events, partial(network_name, reader), log_end=end_of(reader))

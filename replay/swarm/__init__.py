@@ -1,0 +1,1 @@
+"""Questions about a swarm's log: its objects, their sentences, tables, failures and causes."""

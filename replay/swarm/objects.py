@@ -1,0 +1,69 @@
+"""Finds and folds single objects of a swarm's log, without reading all of it."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from engine.aggregates import node
+from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
+from engine.aggregates.decider import Decider
+from engine.aggregates.names import NameKind
+from engine.aggregates.values.ids import short
+from replay.host_news import Log, owner_of
+from replay.reader import LogReader, UnknownEvent
+from replay.world import NotFoundError, names_of
+
+KINDS = ("node", "secret", "config")
+_LEDGERS = {"secret": NameKind.SECRET, "config": NameKind.CONFIG}
+_DECIDERS = {decider.name: decider for decider in CLUSTER_DECIDERS}
+SHOWN_MAX = 5
+S = TypeVar("S")
+
+
+def state_of(log: Log, decider: Decider[S], key: str, upto: int | None = None) -> S:
+    """Return an object's state at a position; by default at the end."""
+    state = decider.initial(key)
+    for recorded in log.history(decider.stream(key), upto=upto):
+        if not isinstance(recorded.event, UnknownEvent):
+            state = decider.evolve(state, recorded.event)
+    return state
+
+
+def name_of(log: Log, stream: str) -> str:
+    """Return an object's latest name, or ""."""
+    kind, _, key = stream.partition(":")
+    return next(iter(names_of(state_of(log, _DECIDERS[kind], key))), "")
+
+
+def swarm_stream(log: Log) -> str:
+    """Return the stream of the swarm itself, which begins every such log. Raises NotFoundError."""
+    first = next(log.events(), None)
+    if first is None:
+        raise NotFoundError("this manager has not received the swarm's log yet")
+    return first.stream
+
+
+def find(log: LogReader, word: str) -> str:
+    """Return the stream for a name, an id or its beginning, `KIND:` with one of these, or `swarm`. Raises
+    NotFoundError."""
+    kind, _, rest = word.partition(":")
+    kinds, name = ((kind,), rest) if kind in KINDS and rest else (KINDS, word)
+    found = next((streams for kind in kinds if (streams := _called(log, kind, name))), [])
+    if not found and word in ("swarm", "leader"):
+        return swarm_stream(log)
+    found = found or sorted(log.streams(*(f"{kind}:{name}" for kind in kinds)))
+    if not found:
+        raise NotFoundError(f"the log has nothing that is called {word!r}")
+    if found[1:]:
+        some = ", ".join(f"{kind} {short(key)}" for kind, _, key in (one.partition(":") for one in found[:SHOWN_MAX]))
+        raise NotFoundError(f"{word!r} may mean {len(found)} objects; name one by its id: {some}")
+    return found[0]
+
+
+def _called(log: LogReader, kind: str, name: str) -> list[str]:
+    if kind in _LEDGERS:
+        owner = owner_of(log, _LEDGERS[kind], name)
+        return [f"{kind}:{owner}"] if owner else []
+    nodes = (state_of(log, node.DECIDER, stream.partition(":")[2]) for stream in log.streams("node:"))
+    named = sorted((one for one in nodes if one.name == name), key=lambda one: one.created_at)
+    return [f"node:{one.id}" for one in [one for one in named if one.status in node.LIVING] or named[-1:]]

@@ -1,0 +1,56 @@
+"""Cuts a *copy* of a swarm's log at a position, so that `swarm init --force-new-cluster` restores the state of then.
+
+The result is what a manager has after it installed a snapshot (engine/raft/storage.py): all events are sealed. It has
+no members, so a manager that starts with it cannot be elected before it is made a new cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from itertools import islice
+from pathlib import Path
+
+import msgspec
+
+from engine.eventlog.archive import store
+from engine.eventlog.archive.retention import Level
+from engine.eventlog.archive.sealing import write_segment
+from engine.eventlog.archive.segment import Commit
+from engine.eventlog.codec import EventCodec, LogError
+from engine.raft.messages import Configuration, Snapshot
+from engine.raft.segments import tidy
+from replay.reader import LogReader
+
+
+def rewind(path: Path, position: int) -> None:
+    """Keep the whole commits up to a position. Raises LogError and OSError."""
+    archive = _sealed(path, position)
+    if not archive.segments:
+        raise LogError(f"the swarm was not complete at @{position}")
+    snapshot = Snapshot(1, 1, Configuration(), archive.floor.to_bytes(8, "big") + archive.seal)
+    try:
+        with contextlib.closing(sqlite3.connect(path)) as connection, connection:
+            connection.executescript(
+                "DELETE FROM stored_events; DELETE FROM chain; DELETE FROM entries; DELETE FROM segments"
+            )
+            connection.executemany(store.INSERT, [segment.row() for segment in archive.segments])
+            connection.execute("INSERT INTO entries VALUES (1, 1, ?, NULL)", (archive.floor,))
+            connection.execute("REPLACE INTO raft_snapshot VALUES (1, ?)", (msgspec.msgpack.encode(snapshot),))
+            connection.execute("UPDATE raft_state SET committed=1")
+    except sqlite3.Error as error:
+        raise LogError(f"{path} can not be cut: {error}") from error
+    tidy(archive)
+
+
+def _sealed(path: Path, position: int) -> store.Archive:
+    """Return the archive of the segments before a position, with a new one for the commits after them."""
+    with LogReader(path, EventCodec(())) as reader:
+        archive = store.Archive(reader.archive.folder)
+        archive.use([segment for segment in reader.archive.segments if segment.last <= position])
+        rows = reader.rows(after=archive.floor, upto=position)
+        spans = [span for span in reader.commits(position) if span[0] > archive.floor]
+        commits = [Commit(first, last, list(islice(rows, last - first + 1)), leaves) for first, last, leaves in spans]
+    if commits:
+        archive.use([*archive.segments, write_segment(archive, commits, archive.seal, Level.EVERYTHING)])
+    return archive

@@ -1,0 +1,181 @@
+"""Answers `replay why` for a swarm, its nodes, secrets and configs, and lists the swarm's failures.
+
+The swarm's log knows only that a node fell silent. The node's own log, if it was given, says why.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from engine.aggregates import cluster, daemon, membership, node
+from engine.aggregates.decider import Recorded
+from engine.aggregates.values.cluster import Role
+from replay import words
+from replay.failures import FAILURES_MAX, Failure
+from replay.labels import Labels
+from replay.local_time import LocalTime
+from replay.logs import Source
+from replay.people import as_sentences, is_person, person
+from replay.reader import LogReader
+from replay.recent_changes import Change
+from replay.swarm.objects import state_of, swarm_stream
+from replay.swarm.words import BOOKKEEPING, with_node_names
+from replay.to_plain import SECOND_NS
+from replay.why import Story
+
+LATELY_MAX = 6
+NOTICED_NS = 20 * SECOND_NS
+"""A swarm notices the loss of a node up to this much later, with the default heartbeat."""
+
+
+class SwarmStories:
+    """log: the swarm's. sources: all logs of the question."""
+
+    def __init__(self, log: LogReader, sources: Sequence[Source], times: LocalTime) -> None:
+        self.log, self.times = log, times
+        self.own_logs = {source.node_id: source.reader for source in sources if source.node_id}
+        self.label = Labels(log).label
+
+    def why(self, stream: str) -> Story:
+        own = list(self.log.history(stream))
+        match own[0].kind:
+            case "cluster":
+                return self._of_swarm(own)
+            case "node":
+                return self._of_node(own)
+            case _:
+                return self._of_thing(own)
+
+    def story(self, own: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False) -> Story:
+        """Return a verdict with the latest events of its object."""
+        lately = [one for one in own if not isinstance(one.event, BOOKKEEPING)][-LATELY_MAX:]
+        return Story(
+            stream=own[0].stream,
+            label=self.label(own[0].stream),
+            verdict=self._readable(text),
+            failure=failure,
+            before=tuple(Change(one.time_ns, with_node_names(_with_person(one), self.label)) for one in lately),
+            lately=True,
+            facts=tuple((name, with_node_names(value, self.label)) for name, value in facts if value),
+        )
+
+    def _readable(self, text: str) -> str:
+        return as_sentences(with_node_names(text, self.label))
+
+    def did(self, recorded: Recorded, what: str) -> str:
+        """`carol removed it at 03:12:04 CET`."""
+        return f"{person(recorded.cause.actor)} {what} {self.times.at(recorded.time_ns)}"
+
+    def _of_thing(self, own: Sequence[Recorded]) -> Story:
+        label = self.label(own[0].stream)
+        if own[-1].event.NAME.endswith(".removed"):
+            return self.story(own, f"{self.did(own[-1], f'removed {label}')}.")
+        return self.story(own, f"{label} is there: {self.did(own[0], 'created it')}.")
+
+    def _of_swarm(self, own: Sequence[Recorded]) -> Story:
+        state = state_of(self.log, cluster.DECIDER, own[0].key)
+        led = next((one for one in reversed(own) if isinstance(one.event, cluster.ClusterLed)), own[0])
+        managers = [state_of(self.log, node.DECIDER, key) for key in sorted(state.managers)]
+        how, failure = self._election(led)
+        text = f"The last leader in the log is node {state.leader}, since {self.times.since(led.time_ns)}. {how}"
+        listed = ", ".join(f"node {one.id} {one.status.value}" for one in managers)
+        return self.story(own, text, ("managers", listed), ("origin", self.did(own[0], "created it")), failure=failure)
+
+    def _election(self, led: Recorded) -> tuple[str, bool]:
+        """Return why the leader before an election went, and whether that was a failure."""
+        former = state_of(self.log, cluster.DECIDER, led.key, led.position - 1).leader
+        if not former:
+            return "It founded the swarm.", False
+        state = state_of(self.log, node.DECIDER, former, led.position)
+        if isinstance(led.event, cluster.ClusterLed) and led.event.node_id == former:
+            return "It had led before, and was elected again after a restart or a time without a majority.", False
+        if state.spec.role is Role.WORKER or state.message == node.STOPPED:
+            return f"It took over from node {former}, which was {'stopped' if state.message else 'demoted'}.", False
+        return f"It was elected when node {former} no longer answered.{self.own_account(former, led.time_ns)}", True
+
+    def _of_node(self, own: Sequence[Recorded]) -> Story:
+        state = state_of(self.log, node.DECIDER, own[0].key)
+        downs = [one for one in own if isinstance(one.event, node.NodeWentDown)]
+        leads = state_of(self.log, cluster.DECIDER, swarm_stream(self.log).partition(":")[2]).leader == state.id
+        role = "the leader" if leads else f"a {state.spec.role.value}"
+        match state.status:
+            case node.NodeStatus.REMOVED:
+                text = f"{self.did(own[-1], f'removed node {state.id}')}."
+            case node.NodeStatus.DOWN:
+                text = self.went_down(downs.pop())
+            case node.NodeStatus.READY:
+                text = f"node {state.id} is ready, and {role}."
+            case _:
+                text = f"node {state.id} was admitted {self.times.at(own[0].time_ns)}, and has not reported since."
+        return self.story(
+            own,
+            text,
+            ("earlier", self.went_down(downs[-1]) if downs else ""),
+            ("role", self.setting(own, "role")),
+            ("availability", self.setting(own, "availability")),
+            failure=state.status is node.NodeStatus.DOWN and state.message != node.STOPPED,
+        )
+
+    def setting(self, own: Sequence[Recorded], field: str) -> str:
+        """Return who last changed a node's role or availability; "" if nobody has."""
+        text, before = "", None
+        for recorded in own:
+            if isinstance(recorded.event, node.NodeAdmitted | node.NodeUpdated):
+                value = getattr(recorded.event.spec, field).value
+                if before not in (None, value):
+                    text = self.did(recorded, f"set node {recorded.key} to {value}")
+                before = value
+        return text
+
+    def went_down(self, down: Recorded) -> str:
+        assert isinstance(down.event, node.NodeWentDown)
+        reasons = {node.SILENT: "the leader missed three of its heartbeats", node.STOPPED: "it signed off"}
+        reason = reasons.get(down.event.message, down.event.message)
+        account = self.own_account(down.key, down.time_ns)
+        return f"node {down.key} went down {self.times.at(down.time_ns)}: {reason}.{account}"
+
+    def own_account(self, node_id: str, time_ns: int) -> str:
+        """Return a sentence, after a space, on what a node's own log has around a time; "" without that log."""
+        log = self.own_logs.get(node_id)
+        if log is None:
+            return ""
+        account = ""
+        for recorded in log.events(after=log.position_at(time_ns - NOTICED_NS)):
+            when, later = self.times.at(recorded.time_ns), recorded.time_ns > time_ns + SECOND_NS
+            match recorded.event:
+                case daemon.DaemonStarted(crashed=True, rebooted=rebooted, seen_at=seen_at) if seen_at <= time_ns:
+                    what = "its host went down without a shutdown" if rebooted else "its engine crashed or was killed"
+                    account = f"{what}, and was started again {when}"
+                case daemon.DaemonStopped() if not later:
+                    account = f"its engine was stopped {when}"
+                case membership.MembershipLeft() if not later:
+                    account = self.did(recorded, "made it leave the swarm")
+            if later:
+                account = account or "its engine went on running: it was cut off, frozen or without disk space"
+                break
+        return f" By its own log, {account}." if account else " Its own log has nothing since then."
+
+    def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
+        """Yield the newest failures among some events, newest first."""
+        told = ((recorded, self._failure(recorded)) for recorded in reversed(events))
+        for recorded, text in islice((pair for pair in told if pair[1]), FAILURES_MAX):
+            time_ms = recorded.time_ns / 1e6
+            yield Failure(position=recorded.position, time_ms=time_ms, since_ms=time_ms, text=self._readable(text))
+
+    def _failure(self, recorded: Recorded) -> str:
+        match recorded.event:
+            case node.NodeWentDown(message=node.SILENT):
+                return self.went_down(recorded)
+            case cluster.ClusterLed(node_id=leader):
+                how, failure = self._election(recorded)
+                return f"node {leader} became the leader {self.times.at(recorded.time_ns)}. {how}" if failure else ""
+            case cluster.ClusterForked():
+                return f"The swarm was {words.sentence(recorded)}."
+            case _:
+                return ""
+
+
+def _with_person(recorded: Recorded) -> str:
+    actor = recorded.cause.actor
+    return words.sentence(recorded) + (f", by {person(actor)}" if is_person(actor) else "")

@@ -1,0 +1,65 @@
+"""The port `PeerNetwork`: the same expectations of TLS over TCP and of the simulated network."""
+
+from __future__ import annotations
+
+import contextlib
+from random import Random
+
+import pytest
+import trio
+
+from engine.aggregates.values.cluster import Role
+from engine.clock import SystemClock
+from engine.drivers.linux.peers import TlsNetwork
+from engine.drivers.ports.peers import Caller, Credentials, PeerGone, PeerNetwork
+from engine.errors import PortError
+from engine.peers import certificates
+from tests.peers.test_server import HOST, NOW, ROOT, keys_of
+from tests.simulation.drivers.peers import SimulatedPeers, Switch
+
+
+@pytest.fixture(params=["tls", "simulated"])
+def network(request: pytest.FixtureRequest) -> PeerNetwork:
+    return TlsNetwork() if request.param == "tls" else SimulatedPeers(Switch(Random(1)), HOST, SystemClock())
+
+
+async def seen_as(network: PeerNetwork, client: Credentials, server: Credentials) -> bytes:
+    """Return what the server says about the client; nothing if one refuses the other."""
+
+    async def greet(caller: Caller) -> None:
+        with contextlib.suppress(PeerGone, trio.BrokenResourceError):
+            channel = await caller.handshake(server)
+            async with channel.stream:
+                await channel.stream.send_all(b"node" if channel.certificate else b"stranger")
+
+    said = b""
+    async with contextlib.aclosing(await network.listen(HOST, 0)) as listener, trio.open_nursery() as nursery:
+        nursery.start_soon(listener.serve, lambda caller: nursery.start_soon(greet, caller))
+        with contextlib.suppress(PeerGone, trio.BrokenResourceError):
+            channel = await network.connect(HOST, listener.port, client)
+            assert (certificates.identity_of(channel.certificate).role, channel.remote) == (Role.MANAGER, HOST)
+            async with channel.stream:
+                said = b"".join([piece async for piece in channel.stream])
+        nursery.cancel_scope.cancel()
+    return said
+
+
+async def test_both_sides_check_certificates(network: PeerNetwork) -> None:
+    manager, foreign = keys_of(Role.MANAGER), certificates.new_root(NOW)
+    assert await seen_as(network, keys_of(Role.WORKER), manager) == b"node"
+    assert await seen_as(network, Credentials(), manager) == b"stranger"
+    assert not await seen_as(network, keys_of(Role.WORKER, ROOT, foreign), manager)
+    assert not await seen_as(network, keys_of(Role.WORKER, days=-2), manager)
+    assert not await seen_as(network, keys_of(Role.WORKER), keys_of(Role.MANAGER, days=-2))
+    other = keys_of(Role.WORKER, foreign, ROOT)
+    assert not await seen_as(network, other, manager)
+    crossed = other._replace(certificate=other.certificate + certificates.cross_signed(ROOT, foreign.trust).encode())
+    assert await seen_as(network, crossed, manager) == b"node"
+
+
+async def test_a_port_has_one_listener_and_refuses_connections_without_it(network: PeerNetwork) -> None:
+    async with contextlib.aclosing(await network.listen(HOST, 0)) as listener:
+        with pytest.raises(PortError, match="bind: address already in use"):
+            await network.listen(HOST, listener.port)
+    with pytest.raises(PeerGone, match="can not be reached"):
+        await network.connect(HOST, listener.port, Credentials())

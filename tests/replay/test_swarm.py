@@ -1,0 +1,105 @@
+"""`replay` over the logs of a swarm: three managers and a worker, whose leader was killed once."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import trio
+
+from replay import logs
+from replay.report.serve import LivePage
+from tests.replay.conftest import Replay
+from tests.simulation.faults import SimulatedClock
+from tests.simulation.swarm.swarm import Swarm, must, play
+
+BEFORE, DURING = (str(SimulatedClock.BEGAN_NS // 10**9 + seconds) for seconds in (9, 19))
+
+
+async def night(swarm: Swarm) -> None:
+    first, second, _, worker = swarm.hosts
+    await swarm.found(3, 1)
+    await must(second, "POST", "/secrets/create", {"Name": "password", "Data": "eA=="})
+    await trio.sleep_until(10)
+    first.stay_down()
+    await trio.sleep_until(20)
+    first.heal()
+    await swarm.come_to_rest()
+    await must(second, "DELETE", "/secrets/password")
+    await must(worker, "POST", "/swarm/leave")
+    await trio.sleep(2)
+
+
+@pytest.fixture(scope="module")
+def roots(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    return [host.disk for host in play(tmp_path_factory.mktemp("swarm"), 4, night).hosts]
+
+
+@pytest.fixture
+def replay(roots: list[Path], capsys: pytest.CaptureFixture[str]) -> Replay:
+    """On the second manager."""
+    return Replay(roots[1], {}, capsys)
+
+
+@pytest.fixture
+def others(roots: list[Path]) -> list[str]:
+    return [f"--log={root}" for root in roots]
+
+
+def test_the_timeline_has_each_event_of_each_log_once_in_the_order_of_time(replay: Replay, others: list[str]) -> None:
+    lines = replay.lines("log", *others)
+    assert {line["log"] for line in lines} == {"swarm", "host1", "host2", "host3", "host4"}
+    positions = [line["position"] for line in lines if line["log"] == "swarm"]
+    assert positions == list(range(1, len(positions) + 1))
+    assert replay.lines("log", "-n", "3", *others) == lines[-3:]
+    story = r"led by node host[23].*host1 .*down: heartbeat failure.*started after a crash.*host1 .*ready at 10.9.0.1"
+    assert re.search(story, replay("log", "--since", BEFORE, *others), re.DOTALL)
+
+
+def test_why_joins_what_the_swarm_saw_with_what_the_node_knows(replay: Replay, others: list[str]) -> None:
+    assert "the leader missed three of its heartbeats" in replay("why", "host1")
+    assert "own log" not in replay("why", "host1")
+    assert "By its own log, its engine crashed or was killed" in replay("why", "host1", *others)
+    assert "made it leave the swarm" in replay("why", "host4", *others)
+    assert re.search(r"elected when node host1 \(\w+\) no longer answered", replay("why", "swarm"))
+    assert "removed secret password" in replay("why", "password")
+    assert [one["text"].partition(":")[0] for one in replay.json("why", *others)] == ["swarm", "swarm", "host1"]
+
+
+def test_at_shows_the_swarm_and_its_hosts_as_they_were(replay: Replay, others: list[str]) -> None:
+    assert re.search(r"host1 +Ready +Active +Leader", replay("at", BEFORE, "nodes"))
+    assert re.search(r"host1 +Down +Active +Unreachable", replay("at", DURING, "nodes"))
+    assert "password" in replay("at", DURING, "secrets")
+    assert replay.json("at", "now", "secrets") == []
+    assert replay.json("at", DURING, "inspect", "host1")["status"] == "down"
+    assert len(re.findall(r"^host\d +busybox", replay("at", "now", "images", *others), re.MULTILINE)) == 4
+    assert "- swarm: secret password" in replay("diff", BEFORE, "now")
+
+
+def test_a_worker_says_where_the_log_of_the_swarm_is(replay: Replay, roots: list[Path]) -> None:
+    replay.path = roots[3]
+    replay("at", "now", "nodes")
+    assert (replay.code, "only managers" in replay.complaint) == (1, True)
+
+
+def test_verify_checks_all_logs_and_compares_the_managers(replay: Replay, others: list[str]) -> None:
+    told = replay("verify", *others)
+    assert (replay.code, told.count("whole:"), told.count("both logs are the same")) == (0, 7, 2)
+    replay("export", *others)
+    assert (replay.code, replay.complaint) == (2, "replay: export takes one --log\n")
+
+
+def test_the_page_groups_rows_by_node_and_says_who_led_when(replay: Replay, roots: list[Path]) -> None:
+    assert "led by host1" in replay("report", "-o", "-")
+    with logs.opened([root / "events.db" for root in roots]) as sources:
+        live = LivePage(sources, 0)
+        picture = json.loads(live.data(0))
+        assert json.loads(live.data(picture["head"]))["marks"] == []
+    marks, lanes = picture["marks"], picture["lanes"]
+    assert [mark["position"] for mark in marks] == list(range(1, len(marks) + 1))
+    assert len({mark["status"] for mark in marks if mark["name"] == "cluster.led"}) == 2
+    assert {"node", "engine", "image"} <= {lane["kind"] for lane in lanes if lane["group"].startswith("node host1 ")}
+    linked = [marks[failure["position"] - 1]["name"] for failure in picture["failures"]]
+    assert linked == ["daemon.started", "node.went_down", "cluster.led"]

@@ -1,0 +1,28 @@
+"""Swarms of whole engines by seed. `python -m tests.simulation --swarm SEED` repeats one."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.test_simulation import simulate
+
+FOUND = {
+    2: "a request that outlives the manager that got it",
+    5: "a connection that fails at the moment when its manager stops",
+    19: "a message that arrives after the log was closed",
+    111: "a demoted manager that asks only its last leader, which was demoted too",
+}
+"""Seeds that found a fault. When the engine changes, they become ordinary seeds; test_stories.py keeps the cases."""
+SEEDS = sorted({*range(50), *FOUND})
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("part", range(2))
+def test_whatever_goes_wrong_the_swarm_is_linearizable_and_comes_to_rest(part: int) -> None:
+    """SWM-19, SWM-09, SWM-07, WIN-13."""
+    assert "; 0 failed" in simulate("--swarm", *map(str, SEEDS[part::2]))
+
+
+def test_a_seed_is_repeatable() -> None:
+    lines = simulate("--swarm", "7", "7").splitlines()[:-1]
+    assert lines[: len(lines) // 2] == lines[len(lines) // 2 :]

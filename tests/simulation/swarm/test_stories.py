@@ -1,0 +1,211 @@
+"""Single faults of a swarm of whole engines, on a virtual clock."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from engine.aggregates.decider import Recorded
+from engine.aggregates.node import NodeWentDown, ReportNodeDown
+from engine.peers.frames import OLD_HISTORY
+from engine.raft.node import NotLeading
+from engine.reactors.cluster.manager import Manager
+from replay.cli import main as replay
+from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
+from tests.simulation.swarm.hosts import Host
+from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must, play
+
+Story = Callable[[Swarm], Awaitable[None]]
+
+
+def given(managers: int, workers: int = 0, others: int = 0) -> Callable[[Story], Callable[[Path], None]]:
+    """Make a test of a story that begins with a swarm at rest, led by the first host."""
+
+    def decorate(story: Story) -> Callable[[Path], None]:
+        async def whole(swarm: Swarm) -> None:
+            await swarm.found(managers, workers)
+            await swarm.come_to_rest()
+            await story(swarm)
+
+        def test(tmp_path: Path) -> None:
+            play(tmp_path, managers + workers + others, whole)
+
+        return test
+
+    return decorate
+
+
+async def create(host: Host, *names: str) -> None:
+    for name in names:
+        await must(host, "POST", "/configs/create", {"Name": name, "Data": "eA=="})
+
+
+async def configs(host: Host) -> set[str]:
+    return {config["Spec"]["Name"] for config in await must(host, "GET", "/configs")}
+
+
+def events(host: Host) -> list[Recorded]:
+    log: list[Recorded] = []
+    while more := host.manager.log.application.read(len(log), 1000):
+        log += more
+    return log
+
+
+async def go_on_alone(host: Host) -> None:
+    await must(host, "POST", "/swarm/init", {**addresses(host), "ForceNewCluster": True})
+
+
+@given(3)
+async def test_the_checker_catches_a_leader_that_reads_its_own_fold(swarm: Swarm) -> None:
+    old, clients = swarm.leader, Clients()
+    await clients.begin(old)
+    old.freeze()
+    await trio.sleep(4)
+    await clients.write(swarm.leader)
+    swarm.isolate(old)
+    old.thaw()
+
+    async def own_fold(self: Manager) -> bool:
+        return self.log.node.may_decide
+
+    async with trio.open_nursery() as nursery:
+        honest = Clients()
+        nursery.start_soon(honest.read, old)
+        await trio.sleep(0.01)
+        with patch.object(Manager, "refresh", own_fold):
+            await clients.read(old)
+    assert list(clients.judge(events(swarm.leader))) == [NOT_LINEARIZABLE]
+    assert not honest._reads, "the real engine warns that its answer may be old"
+
+
+@given(3, 1)
+async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swarm: Swarm) -> None:
+    """WIN-14, SWM-20: it has missed all heartbeats, and would report every node down."""
+    old = swarm.leader
+    old.freeze()
+    await trio.sleep(20)
+    old.thaw()
+    with pytest.raises(NotLeading):
+        await old.manager.duties.execute(ReportNodeDown(node_id=swarm.hosts[3].status.node_id, at=1, message="late"))
+    await swarm.come_to_rest()
+    assert {one.key for one in events(old) if isinstance(one.event, NodeWentDown)} == {old.status.node_id}
+
+
+@given(3)
+async def test_the_next_leader_comes_in_time(swarm: Swarm) -> None:
+    """SWM-19. The times are virtual."""
+    for number, (end, limit_s) in enumerate([("stop", 0.1), ("kill", 0.5), ("power", 2.5)] * 3):
+        old, began = swarm.leader, trio.current_time()
+        old.down_s = 60
+        await old.stop_in_order() if end == "stop" else old.die() if end == "kill" else old.cut_power()
+        while swarm.leader is None:
+            await trio.sleep(0.01)
+        await create(swarm.leader, f"c{number}")
+        assert trio.current_time() - began < limit_s, end
+        swarm.heal()
+        await swarm.come_to_rest()
+
+
+@given(3)
+async def test_a_manager_that_was_demoted_while_it_was_down_comes_back_as_a_worker(swarm: Swarm) -> None:
+    """SWM-09."""
+    first, _, away = swarm.hosts
+    node_id = away.status.node_id
+    away.stay_down()
+    await swarm.set_role(node_id, "worker", first)
+    await trio.sleep(1)
+    away.heal()
+    await swarm.come_to_rest()
+    assert not away.status.is_manager
+
+
+@given(3, 1)
+async def test_a_manager_follows_a_leader_that_was_a_worker_when_it_went_down(swarm: Swarm) -> None:
+    first, second, away, promoted = swarm.hosts
+    away.stay_down()
+    await swarm.set_role(promoted.status.node_id, "manager", first)
+    await swarm.come_to_rest(away)
+    await swarm.set_role(second.status.node_id, "worker", first)
+    await swarm.come_to_rest(away)
+    await first.manager.log.node.hand_over()
+    away.heal()
+    await swarm.come_to_rest()
+    assert swarm.leader is promoted
+
+
+@given(3, 1)
+async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its_place(swarm: Swarm) -> None:
+    """SWM-22, WIN-13."""
+    survivor, second, third, worker = swarm.hosts
+    second.stay_down()
+    third.stay_down()
+    await go_on_alone(survivor)
+    await create(survivor, "new")
+    second.heal()
+    await swarm.set_role(worker.status.node_id, "manager", survivor)
+    await trio.sleep(15)
+    await swarm.come_to_rest(second, third)
+    assert second.status.error == OLD_HISTORY
+    assert (await configs(second), await configs(worker)) == (set(), {"new"})
+
+
+@given(1, others=1)
+async def test_a_backup_restores_the_swarm_as_it_was_at_a_position(swarm: Swarm) -> None:
+    """WIN-13: the position is in the middle of a sealed segment."""
+    only, other = swarm.hosts
+    early, copy = [f"early{number}" for number in range(8)], only.disk.with_name("backup")
+    await create(only, *early)
+    position = only.manager.log.application.position
+    await create(only, *(f"late{number}" for number in range(20)))
+    await trio.sleep(2)
+    assert replay(["--log", str(only.disk), "backup", "--keys", "--swarm-until", f"@{position}", str(copy)]) == 0
+    only.stay_down()
+    shutil.rmtree(only.disk / "cluster")
+    shutil.copytree(copy / "cluster", only.disk / "cluster")
+    only.heal()
+    await go_on_alone(only)
+    await swarm.join(other, "Manager", only)
+    await create(other, "late0")
+    assert await configs(only) == await configs(other) == {*early, "late0"}
+
+
+@given(3, others=1)
+async def test_a_refused_join_leaves_no_node(swarm: Swarm) -> None:
+    """SWM-02: a taken port, a wrong clock, and a rotated token, also on a manager that has not heard of the new one."""
+    first, _, cut_off, new = swarm.hosts
+    taken = await new.peers.listen(new.address, 2377)
+    with pytest.raises(Refused, match="address already in use"):
+        await swarm.join(new, "Manager", first)
+    await taken.aclose()
+    new.clock.set_by_ns = -7200 * 10**9
+    with pytest.raises(Refused, match="certificate verify failed"):
+        await swarm.join(new, "Worker", first)
+    new.clock.set_by_ns = -3600 * 10**9
+    token = (await must(first, "GET", "/swarm"))["JoinTokens"]["Worker"]
+    swarm.isolate(cut_off, new)
+    await swarm.rotate("WorkerToken", first)
+    with pytest.raises(Refused, match="does not have a leader"):
+        await swarm.join(new, "Worker", cut_off, token)
+    swarm.heal()
+    with pytest.raises(Refused, match="A valid join token is necessary"):
+        await swarm.join(new, "Worker", first, token)
+    assert (len(await must(first, "GET", "/nodes")), new.status.node_id) == (3, "")
+    await swarm.join(new, "Manager", first)
+    await swarm.come_to_rest()
+
+
+@given(3)
+async def test_a_leader_with_a_full_disk_says_so_and_is_replaced(swarm: Swarm) -> None:
+    full, other, _ = swarm.hosts
+    full.fill_disk()
+    with pytest.raises(Refused, match="is not known"):
+        await create(other, "first")
+    await create(other, "second")
+    assert "no space left on device" in full.status.error
+    full.heal()
+    await swarm.come_to_rest()
