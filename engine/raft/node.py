@@ -39,7 +39,7 @@ from engine.raft.messages import (
 )
 from engine.raft.progress import Sending
 from engine.raft.read_waits import ReadWaits
-from engine.raft.ready import Options, ProposalDropped, Ready
+from engine.raft.ready import Options, ProposalDropped, Ready, Role
 from engine.raft.storage import ClusterRecorder, EventRow, decode_rows, encode_rows
 from engine.raft.transport import Transport
 
@@ -292,6 +292,8 @@ class Node:
         """Messages to or from a member may be lost."""
         self._raft.report_unreachable(peer)
         self._raft.report_snapshot(peer, installed=False)
+        if self._raft.role is Role.PRE_CANDIDATE:
+            self._campaign_in = 2  # the request or its reply may be among them
 
     def hung_up(self, peer: PeerID) -> None:
         """A member has closed its connection. If it leads, it has probably died, so the voters do not wait for their

@@ -7,8 +7,8 @@ Owns finding the leader, heartbeats, and requesting a new certificate in time. D
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
-from itertools import count
 
 import trio
 from msgspec.structs import replace
@@ -65,7 +65,8 @@ class Agent:
         self._take = take
         self._period_s = HEARTBEAT_S
         self._pause = trio.CancelScope()
-        self._turns = count()
+        self._tried_at: dict[str, float] = {}
+        """When each address was last tried since the last orders. The next attempt takes the oldest."""
         self._leader = ""
         self.admitted = trio.Event()
         """Set when the first orders since the node's start have arrived."""
@@ -82,15 +83,17 @@ class Agent:
         while not self._leaving.is_set():
             named, self._leader = self._leader, ""
             addresses = await self._managers()
+            address = named or min(addresses, key=lambda each: self._tried_at.get(each, -math.inf), default="")
             try:
-                if named or addresses:
-                    await self._session(named or addresses[next(self._turns) % len(addresses)])
+                if address:
+                    await self._session(address)
             except PortError as error:
                 self.trouble = error.message
                 self.ousted |= error.message == OLD_HISTORY
                 if error.message != last_warning and not self.ousted and not self._leaving.is_set():
                     logger.warning("no session with the swarm's leader: %s", error.message)
                 last_warning = error.message
+            self._tried_at[address] = trio.current_time()
             if named or not self._leader:
                 await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
 
@@ -148,7 +151,7 @@ class Agent:
             if orders.period_s != self._period_s:
                 self._pause.cancel()
             self.trouble, self.ousted, self._period_s = "", False, orders.period_s
-            self._turns = count()
+            self._tried_at.clear()
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate)
             self.admitted.set()

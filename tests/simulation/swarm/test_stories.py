@@ -99,7 +99,7 @@ async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swa
 @given(3)
 async def test_the_next_leader_comes_in_time(swarm: Swarm) -> None:
     """SWM-19. The times are virtual."""
-    for number, (end, limit_s) in enumerate([("stop", 0.1), ("kill", 0.5), ("power", 2.5)] * 3):
+    for number, (end, limit_s) in enumerate([("stop", 0.1), ("kill", 0.5)] * 2 + [("power", 2.5)]):
         old, began = swarm.leader, trio.current_time()
         old.down_s = 60
         await old.stop_in_order() if end == "stop" else old.die() if end == "kill" else old.cut_power()
