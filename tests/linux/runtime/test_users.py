@@ -90,3 +90,13 @@ async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: Runti
         with pytest.raises(PortError, match="must be in range 0-2147483647"):
             await identities.resolve(name, (), NOWHERE, pid=pid)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
+
+
+async def test_a_container_that_has_written_its_users_does_not_get_those_of_its_image(tmp_path: Path) -> None:
+    identities = LinuxIdentities(trio.CapacityLimiter(1))
+    rootfs = RootFilesystem(lowers=(str(tmp_path / "lower"),), upper=str(tmp_path / "upper"), work="")
+    (tmp_path / "upper").mkdir()
+    for uid, layer in enumerate(("lower", "upper"), 7):
+        (tmp_path / layer / "etc").mkdir(parents=True)
+        (tmp_path / layer / "etc/passwd").write_text(f"ahab:x:{uid}:1::/:\n")
+        assert (await identities.resolve("ahab", (), rootfs)).uid == uid

@@ -143,7 +143,7 @@ class LinuxSandboxes:
         deleting them here would take 30 ms each."""
         self._forget_opened(container_id)
         linked = [join for join in joins if self._kernel.connects(join)]
-        if linked:
+        if any(not sandbox_gone or join.ports or self._is_apart(join) for join in linked):
             await self._kernel.links.call(lambda: self._leave(container_id, linked, sandbox_gone=sandbox_gone))
         for join in linked:
             self._let_go(container_id, join)

@@ -54,25 +54,26 @@ class GroupEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 class LinuxIdentities:
     """The Identities port. Reads through `limiter`, because layers may be on a slow disk. Results for a running
-    container are cached as long as its files are unchanged, which can be checked without waiting for a disk."""
+    container are cached as long as its files are unchanged, which can be checked without waiting for a disk. Results
+    for a container that has written nothing yet are cached by its layers, which never change."""
 
     def __init__(self, limiter: trio.CapacityLimiter) -> None:
         self._limiter = limiter
-        self._found: OrderedDict[tuple[int, str, tuple[str, ...]], tuple[Stamps, Identity]] = OrderedDict()
+        self._found: OrderedDict[tuple[object, ...], tuple[Stamps, Identity]] = OrderedDict()
 
     async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
-        key = (pid, user, tuple(groups))
+        key = (pid or rootfs.lowers, user, tuple(groups))
         known = self._found.get(key)
-        if known is not None and known[0] == stamps(pid):
+        if known is not None and known[0] == _stamps_of(rootfs, pid):
             self._found.move_to_end(key)
             return known[1]
 
         def look_up() -> tuple[Stamps | None, Identity]:
+            before = _stamps_of(rootfs, pid)
             if pid:
-                before = stamps(pid)
                 return before, resolve_identity(user, groups, lambda path: read_in_root(f"/proc/{pid}/root", path))
             layers = tuple(layer for layer in (rootfs.upper, *rootfs.lowers) if layer)
-            return None, resolve_identity(user, groups, lambda path: read_merged(layers, path))
+            return before, resolve_identity(user, groups, lambda path: read_merged(layers, path))
 
         try:
             seen, identity = await trio.to_thread.run_sync(look_up, limiter=self._limiter)
@@ -83,6 +84,17 @@ class LinuxIdentities:
             while len(self._found) > REMEMBERED:
                 self._found.popitem(last=False)
         return identity
+
+
+def _stamps_of(rootfs: RootFilesystem, pid: int) -> Stamps | None:
+    """Return what shows whether the files have changed; None if that cannot be told."""
+    if pid:
+        return stamps(pid)
+    try:
+        with os.scandir(rootfs.upper) as entries:
+            return () if rootfs.lowers and next(entries, None) is None else None
+    except OSError:
+        return None
 
 
 def resolve_identity(user: str, groups: Sequence[str], read: ReadFile) -> Identity:

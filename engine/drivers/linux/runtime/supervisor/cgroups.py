@@ -85,11 +85,17 @@ def enable_controllers(directory: str) -> None:
 
 def _inherit_cpuset(directory: str) -> None:
     for name in ("/cpuset.cpus", "/cpuset.mems"):
-        with open(directory + name) as own:
-            if own.read().strip():
-                continue
-        with open(os.path.dirname(directory) + name) as parent:
-            write(directory + name, parent.read().strip().encode())
+        if not _read(directory + name).strip():
+            write(directory + name, _read(os.path.dirname(directory) + name).strip())
+
+
+def _read(path: str) -> bytes:
+    """Read a short file of a cgroup. A text file of Python would take four times as long."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 1 << 16)
+    finally:
+        os.close(fd)
 
 
 def write(path: str, data: bytes) -> None:
@@ -107,21 +113,24 @@ def oom_kills(path: str) -> int:
     """Return the `oom_kill` count of memory.oom_control (v1) or memory.events (v2, which includes the cgroups
     below)."""
     directory, _, name = path.rpartition("/")
-    if name != "memory.oom_control":
+    if name != "memory.oom_control" or not _has_subgroups(directory):
         return _oom_kills(path)
     # On v1, kills in cgroups that the container created are counted only there.
     return sum(_oom_kills(here + "/" + name) for here, _, _ in os.walk(directory))
 
 
+def _has_subgroups(directory: str) -> bool:
+    try:
+        return os.stat(directory).st_nlink > 2
+    except OSError:
+        return False
+
+
 def _oom_kills(path: str) -> int:
     try:
-        with open(path) as lines:
-            for line in lines:
-                if line.startswith("oom_kill "):
-                    return int(line[9:])
+        return sum(int(line[9:]) for line in _read(path).splitlines() if line.startswith(b"oom_kill "))
     except (OSError, ValueError):
-        pass
-    return 0
+        return 0
 
 
 def kill(group: GroupPlan) -> None:
