@@ -131,6 +131,7 @@ async def _serve(
             )
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
+        run_forever(nursery, "huge pages", process.use_huge_pages)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
         await Bulkhead("signals").keep_up(partial(process.until_told_to_stop, signals, reload, config.exec_root))
         systemd.notify(systemd.STOPPING)

@@ -9,7 +9,11 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
+
+import trio
 
 from engine.api.operations import stack_dump
 from engine.clock import SystemClock
@@ -25,6 +29,8 @@ logger = logging.getLogger("ishmael")
 YOUNG_OBJECTS = 20_000
 """The number of new objects between two garbage collections: about two megabytes, or ten requests."""
 PRESSED_MAX = 3
+HUGE_PAGE_BYTES, MADV_COLLAPSE = 2 << 20, 25
+HUGE_PAGES_AFTER_S, HUGE_PAGES_EVERY_S = 1.0, 600.0
 
 
 def prepare_process() -> None:
@@ -44,6 +50,32 @@ def settle_memory() -> None:
     gc.freeze()
     gc.enable()
     gc.set_threshold(YOUNG_OBJECTS, 20, 50)
+
+
+async def use_huge_pages() -> None:
+    """Move the interpreter's arenas to huge pages, once the first clients are served. A request touches objects all
+    over them, and waits less for the page tables then. Linux does this from 6.1 on; a refusal changes nothing."""
+    await trio.sleep(HUGE_PAGES_AFTER_S)
+    while True:
+        with suppress(OSError):
+            await trio.to_thread.run_sync(_collapse_full_pages)
+        await trio.sleep(HUGE_PAGES_EVERY_S)
+
+
+def _collapse_full_pages() -> None:
+    """Only ranges that are almost wholly in use are moved, so the process hardly grows."""
+    if "[never]" in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
+        return
+    libc, size = ctypes.CDLL(None), ctypes.c_size_t(HUGE_PAGE_BYTES)
+    present = ctypes.create_string_buffer(HUGE_PAGE_BYTES // os.sysconf("SC_PAGESIZE"))
+    for span, rights, _, _, inode, *_ in map(bytes.split, Path("/proc/self/maps").read_bytes().splitlines()):
+        if (rights, inode) != (b"rw-p", b"0"):
+            continue
+        start, end = (int(address, 16) for address in span.split(b"-"))
+        for number in range(-(-start // HUGE_PAGE_BYTES), end // HUGE_PAGE_BYTES):
+            page = ctypes.c_void_p(number * HUGE_PAGE_BYTES)
+            if libc.mincore(page, size, present) == 0 and present.raw.count(0) < len(present) // 8:
+                libc.madvise(page, size, MADV_COLLAPSE)
 
 
 async def until_told_to_stop(
