@@ -16,6 +16,7 @@ from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level
 from engine.daemon import doctor
+from engine.daemon.late_imports import postponing
 from engine.daemon.pidfile import pidfile
 from engine.printable import JsonFormatter, LineFormatter, printable
 
@@ -85,7 +86,8 @@ def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     gc.disable()
     import trio  # imported late: --version and --validate need neither trio nor the engine
 
-    from engine import bootstrap
+    with postponing():
+        from engine import bootstrap
 
     trio.run(bootstrap.run, config, reread)
     return 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import os
 import re
 import sys
 from collections.abc import Iterable
@@ -25,7 +26,7 @@ _HOME = Path(engine.__file__).parents[1]
 _FOLLOWED = ("engine.aggregates", "engine.projections")
 _ALWAYS = ("engine.eventlog.codec", "engine.eventlog.upcasters")
 _IMPORT = re.compile(
-    rb"^[ \t]*(?:from[ \t]+(engine[\w.]*)[ \t]+import[ \t]+(\([^)]*\)|[^\n]*)|import[ \t]+(engine[\w.]*))", re.MULTILINE
+    rb"\n[ \t]*(?:from[ \t]+(engine[\w.]*)[ \t]+import[ \t]+(\([^)]*\)|[^\n]*)|import[ \t]+(engine[\w.]*))"
 )
 _NAME = re.compile(rb"(\w+)(?:[ \t]+as[ \t]+\w+)?")
 
@@ -34,9 +35,7 @@ def fingerprint_of(folding: Decider[Any] | type) -> str:
     """Return the fingerprint as hexadecimal. folding: a decider (its `initial`, `evolve`, `terminal` and events), or
     the class of a projection."""
     digest = hashlib.sha256(f"{sys.version_info[:2]} msgspec {msgspec.__version__}".encode())
-    for file in sorted(files_of(folding)):
-        digest.update(f"{file.name}\0".encode())
-        digest.update(_source(file))
+    digest.update(b"".join(sorted(map(_digest, files_of(folding)))))
     return digest.hexdigest()
 
 
@@ -67,15 +66,15 @@ def _required(module: str) -> Path:
 
 
 @functools.cache
-def _source(file: Path) -> bytes:
-    return file.read_bytes()
+def _digest(file: Path) -> bytes:
+    return hashlib.sha256(f"{file.name}\0".encode() + file.read_bytes()).digest()
 
 
 @functools.cache
 def _imported(file: Path) -> tuple[Path, ...]:
     """Return the followed modules that a file imports anywhere."""
     modules: set[str] = set()
-    for base, names, plain in _IMPORT.findall(_source(file)):
+    for base, names, plain in _IMPORT.findall(b"\n" + file.read_bytes()):
         module = (base or plain).decode()
         modules.add(module)
         # An imported name may be a module: `from engine.aggregates import image`.
@@ -85,5 +84,5 @@ def _imported(file: Path) -> tuple[Path, ...]:
 
 @functools.cache
 def _file(module: str) -> Path | None:
-    path = _HOME.joinpath(*module.split("."))
-    return next((file for file in (path.with_suffix(".py"), path / "__init__.py") if file.is_file()), None)
+    path = f"{_HOME}/{module.replace('.', '/')}"
+    return next((Path(file) for file in (f"{path}.py", f"{path}/__init__.py") if os.path.isfile(file)), None)

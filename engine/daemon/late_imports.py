@@ -1,0 +1,80 @@
+"""Imports at first use what most engines never use.
+
+Quart imports templates, a test client, a development server and a second event loop's server, which together take a
+tenth of a second and 7 MiB at each start. While the engine is imported, these modules are replaced by stand-ins that
+import them when they are needed. Python 3.15 can do this itself (PEP 810).
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import ModuleType
+from typing import Any
+
+_TEMPLATES = "render_template render_template_string stream_template stream_template_string Environment"
+RARELY_USED = {
+    "engine.drivers.linux.runtime.systemd": "",
+    "pyroute2.netlink.nfnetlink.nfctsocket": "",
+    "flask.templating": f"{_TEMPLATES} DispatchingJinjaLoader _default_template_ctx_processor",
+    "quart.templating": f"{_TEMPLATES} _default_template_ctx_processor",
+    "jinja2": "BaseLoader FileSystemLoader Template",
+    "http.cookiejar": "CookieJar",
+    "hypercorn.asyncio": "serve",
+    "hypercorn.trio.run": "worker_serve",
+    "hypercorn.protocol.h2": "H2Protocol",
+    "hypercorn.protocol.ws_stream": "WSStream",
+    "werkzeug.serving": "run_simple is_running_from_reloader",
+    "werkzeug.test": "Client",
+    "pdb": "",
+    "logging.config": "dictConfig fileConfig",
+    "urllib.request": "Request",
+}
+"""By module, the functions and classes that others import from it only to call them. Any other name imports it."""
+
+
+@contextmanager
+def postponing(modules: Mapping[str, str] = RARELY_USED) -> Iterator[None]:
+    """Let imports inside the block get stand-ins for these modules. Later imports get the real ones."""
+    for module, names in modules.items():
+        if module not in sys.modules:
+            stand_in = sys.modules[module] = _LateModule(module)
+            vars(stand_in).update({name: _LateName(name, (), {"__module__": module}) for name in names.split()})
+    try:
+        yield
+    finally:
+        for module in modules:
+            _withdraw(module)
+
+
+def _withdraw(module: str) -> None:
+    if isinstance(sys.modules.get(module), _LateModule):
+        del sys.modules[module]
+
+
+def _real(module: str, name: str) -> Any:
+    _withdraw(module)
+    return getattr(importlib.import_module(module), name)
+
+
+class _LateModule(ModuleType):
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return _real(self.__name__, name)
+
+
+class _LateName(type):
+    """A class, so that it can stand in annotations."""
+
+    def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, object]) -> None:
+        if bases:
+            raise TypeError(f"{name} inherits from a stand-in: remove that from RARELY_USED")
+
+    def __call__(cls, *arguments: object, **options: object) -> object:
+        return _real(cls.__module__, cls.__name__)(*arguments, **options)
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return isinstance(instance, _real(cls.__module__, cls.__name__))
