@@ -9,7 +9,7 @@ SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/runtime/supervisor/runner
 PACKAGES := python3-venv busybox-static nftables libnftables1 iproute2 procps tini e2fsprogs
 
-.PHONY: demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft guest hunt
+.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft guest hunt
 
 demo: setup
 	@$(BIN)/python scripts/demo.py
@@ -88,6 +88,10 @@ package: setup
 # The life of a package in two guests with Debian 13: installation, a boot, an upgrade under load, removal.
 guest-package: setup tools
 	ENGINE_VM=$(ENGINE_VM) scripts/package-trial.sh
+
+# Real Python, Node, C and Debian applications, built from packages on loopback: some minutes, as root.
+real-builds: setup
+	$(BIN)/python -m scripts.real_builds .tools/real-builds
 
 serve: setup
 	$(BIN)/ishmaeld

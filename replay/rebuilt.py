@@ -13,7 +13,7 @@ import msgspec
 
 from engine.aggregates.build import BuildFilesChanged, BuildStarted, BuildStepDone, ChangedFiles, Step
 from engine.aggregates.build_cache import ResultsDiscarded
-from engine.build.keys import Key, identity
+from engine.build.keys import COMMAND, Key, identity
 from replay.reader import LogReader
 from replay.world import NotFoundError, familiar
 
@@ -64,7 +64,7 @@ class _History:
                 case BuildFilesChanged() as event:
                     builds[recorded.key].changed.append(event.files)
                 case BuildStepDone() as event:
-                    builds[recorded.key].steps.append((event.step, event.found))
+                    builds[recorded.key].steps.append((event.step, event.found or bool(event.step.made_at)))
                     self.gone.pop(event.step.key, None)
                     key_of |= dict.fromkeys(event.step.parts, event.step.key)
                 case ResultsDiscarded() as event:
@@ -113,6 +113,9 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build], gone: dict[str, s
         if before is not None:
             return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
     before = _last(related, lambda one: _place(one) == _place(step) != "")
+    # A name shows the values of variables, so the same instruction may have had another one.
+    if before is not None and before[0].settings.get(COMMAND) == step.settings.get(COMMAND, ""):
+        return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
     if before is not None:
         return f"the instruction is new; at its place was `{_text(before[0])}`"
     return "no build had this step before"
@@ -121,7 +124,7 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build], gone: dict[str, s
 def _differences(before: Step, then: _Build, step: Step, build: _Build, earlier: Sequence[_Build]) -> Iterator[str]:
     """Yield the differences from an earlier build."""
     if before.operation != step.operation:
-        yield "a variable, an argument, its user, its directory or an option has changed"
+        yield _settings(before, step) or "a variable, an argument, its user, its directory or an option has changed"
     if len(before.inputs) != len(step.inputs):
         networks = [next((one for one in each.inputs if one.startswith(_NETWORK)), "") for each in (before, step)]
         yield "its network has changed" if networks[0] != networks[1] else "it reads from other stages"
@@ -139,8 +142,15 @@ def _differences(before: Step, then: _Build, step: Step, build: _Build, earlier:
             yield f"it depends on `{below.name}`, which has changed" if below else "its base image has changed"
 
 
+def _settings(before: Step, step: Step) -> str:
+    """Name the variables and settings that differ; "" if none does, or if a step has none."""
+    was, now = before.settings, step.settings
+    names = [name for name in {**was, **now} if was and now and was.get(name) != now.get(name)]
+    return f"{', '.join(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
+
+
 def _identities(step: Step) -> Iterator[str]:
-    return (identity(Key(step.key), output, step.run) for output in range(len(step.outputs)))
+    return (identity(Key(step.key), output, step.run) for output in range(len(step.outputs) or 1))
 
 
 def _files(read: Sequence[str], step: Step, since: Iterable[_Build]) -> str:

@@ -30,6 +30,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     parts: what the step wrote itself; the first has the id of its process. outputs: a tree for each result.
     duration_ns: 0 if the result was found in the cache. run: set for a step that was executed although its key was
     known (`--no-cache`), so that results based on the old one are not used for the new one.
+    made_at: set for a result from an imported cache: when its builder made it, ns.
+    settings: see engine/build/keys.py, `settings`.
     """
 
     key: str
@@ -41,6 +43,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     outputs: tuple[Tree, ...] = ()
     duration_ns: int = 0
     run: str = ""
+    made_at: int = 0
+    settings: Mapping[str, str] = {}
 
 
 class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):

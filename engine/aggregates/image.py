@@ -9,7 +9,7 @@ Small aggregate in one module: commands, events, state, lifecycle, decide.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never
 
 import msgspec
@@ -76,10 +76,12 @@ class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
 
 
 class RecordIndex(ImageCommand, frozen=True, kw_only=True):
-    """The image is part of an index, with this manifest. Both blobs are stored."""
+    """The image is part of an index, with this manifest. All blobs are stored. See `Membership`."""
 
     index: Descriptor
     manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
@@ -145,11 +147,13 @@ class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
 
 
 class ImageIndexed(Event, frozen=True, kw_only=True):
-    """The image is part of an index. manifest: the image's manifest in it."""
+    """The image is part of an index. The fields are those of `Membership`."""
 
     NAME: ClassVar[str] = "image.indexed"
     index: Descriptor
     manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class LayerCompressed(Event, frozen=True, kw_only=True):
@@ -212,10 +216,14 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
 
 
 class Membership(msgspec.Struct, frozen=True, kw_only=True):
-    """An index that contains the image, and the image's manifest in it."""
+    """An index that contains the image, and the image's manifest in it. An index that was built here
+    also has layers: the blobs that this manifest names, lowest first; and attestations: their manifest, followed by the
+    blobs in it."""
 
     index: Descriptor
     manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class ImageState(msgspec.Struct, frozen=True, kw_only=True):
@@ -251,13 +259,25 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         """All blobs of the image in the blob store."""
         parts = [self.config, self.manifest, *self.compressed.values(), *(layer.blob for layer in self.layers)]
         for member in self.indexes.values():
-            parts += [member.index, member.manifest]
+            parts += [member.index, member.manifest, *member.layers, *member.attestations]
         return frozenset(part.digest for part in parts if part is not None)
 
     @property
     def chain(self) -> tuple[ChainID, ...]:
         """ChainIDs of the layers, lowest first."""
         return tuple(layer.chain_id for layer in self.layers)
+
+    def as_in(self, index: Digest) -> ImageState:
+        """Return the image with the manifest and the blobs that it has in an index that was built here."""
+        member = self.indexes[index]
+        if len(member.layers) != len(self.layers):
+            return self
+        return replace(self, manifest=member.manifest, layers=with_blobs(self.layers, member.layers))
+
+
+def with_blobs(layers: Sequence[ImageLayer], blobs: Sequence[Descriptor]) -> tuple[ImageLayer, ...]:
+    """Return the same layers with blobs of another compression."""
+    return tuple(replace(layer, blob=blob) for layer, blob in zip(layers, blobs, strict=True))
 
 
 def initial(key: str) -> ImageState:
@@ -300,7 +320,9 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
         case RepositoryDigestRecorded():
             return replace(state, repository_digests=state.repository_digests | {event.reference})
         case ImageIndexed():
-            member = Membership(index=event.index, manifest=event.manifest)
+            member = Membership(
+                index=event.index, manifest=event.manifest, layers=event.layers, attestations=event.attestations
+            )
             return replace(state, indexes={**state.indexes, event.index.digest: member})
         case LayerCompressed():
             return replace(state, compressed={**state.compressed, event.layer: event.blob})
@@ -356,7 +378,10 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             known = command.index.digest in state.indexes
-            return () if known else (ImageIndexed(index=command.index, manifest=command.manifest),)
+            indexed = ImageIndexed(
+                index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
+            )
+            return () if known else (indexed,)
         case RecordCompressedLayer():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")

@@ -38,7 +38,7 @@ from engine.drivers.ports.host import Host
 from engine.entropy import Entropy
 from engine.eventlog.archive.store import Archive
 from engine.eventlog.vault import Vault
-from engine.http2.connection import ByteStream
+from engine.http2.connection import ByteStream, Stream
 from engine.planning.build_requests import ArchiveBuild
 from engine.planning.cache_policy import Prune, Record
 from engine.planning.image_requests import ImportRequest, LoadRequest, PullRequest, PushRequest
@@ -156,12 +156,20 @@ class ImageService(Protocol):
         ...
 
 
+class Builder(Protocol):
+    """Loads the builder when it is first needed."""
+
+    async def service(self) -> BuildService: ...
+
+    async def has_cache(self) -> bool: ...
+
+
 class BuildService(Protocol):
     """Builds images (engine/reactors/build). A build is cancelled if its client disconnects."""
 
     async def build_archive(
         self, request: ArchiveBuild, context: AsyncIterator[bytes], emit: EmitMessage, cause: Cause
-    ) -> ImageID:
+    ) -> None:
         """Build an image from a tar with a Dockerfile. Messages are those of Docker's first builder."""
         ...
 
@@ -180,6 +188,10 @@ class BuildService(Protocol):
     async def serve_grpc(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
         """Serve BuildKit's protocol on a connection until the client disconnects. early: data that was read from it
         already."""
+        ...
+
+    async def serve_call(self, call: Stream, cause: Cause) -> None:
+        """Serve one call of BuildKit's protocol."""
         ...
 
     async def serve_session(
@@ -307,7 +319,7 @@ class ApiContext:
     """The current ones, which a VPN or another engine may have changed."""
     init_path: str = ""
     """The path of the binary for `--init`; "" if there is none."""
-    builds: BuildService | None = None
+    builds: Builder | None = None
     """None in a read-only engine."""
     swarm: Swarm | None = None
     """None in a read-only engine."""

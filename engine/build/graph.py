@@ -291,12 +291,20 @@ def _check_exec(operation: Exec) -> None:
         raise _invalid("invalid exec op with no mounts")
     if not any(mount.dest == "/" for mount in operation.mounts):
         raise _invalid("invalid exec op with no rootfs")
+    _check_outputs([mount.output for mount in operation.mounts])
+
+
+def _check_outputs(numbers: Sequence[int]) -> None:
+    for number in numbers:
+        if not NONE <= number < len(numbers):
+            raise _invalid(f"invalid output index {number}")
 
 
 def _referred_by_actions(actions: Sequence[FileAction], inputs: int) -> Iterator[int]:
     """Indexes from `inputs` on are results of earlier actions, which are checked here."""
     if not actions:
         raise _invalid("invalid file op with no actions")
+    _check_outputs([action.output for action in actions])
     for number, action in enumerate(actions):
         if not (action.copy or action.mkfile or action.mkdir or action.rm or action.symlink):
             raise _invalid("invalid file op with an empty action")

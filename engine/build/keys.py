@@ -41,6 +41,8 @@ from engine.build.operations import (
 Key = NewType("Key", str)
 """`sha256:` and 64 hexadecimal digits."""
 
+COMMAND = "its command"
+_VARIABLES_MAX = 100
 _SAME_TREE = frozenset(
     {"git.authheadersecret", "git.authtokensecret", "git.fullurl", "git.knownsshhosts", "git.mountsshsock"}
     | {"http.authheadersecret", "http.checksum", "image.resolvemode", "image.recordtype", "oci.session", "oci.store"}
@@ -118,6 +120,19 @@ def recipe(vertex: Vertex) -> Recipe:
     for index, selections in selected.items():
         readings[index] = Reading(selections=selections)
     return Recipe(operation=_encoded(operation, vertex.platform), readings=tuple(readings))
+
+
+def settings(vertex: Vertex) -> dict[str, str]:
+    """Return a checksum for each variable (`$NAME`) and setting of a process, to tell later which one has changed. It
+    has 16 bits: too few to confirm a guess of a secret value."""
+    if not isinstance(vertex.operation, Exec) or vertex.operation.process is None:
+        return {}
+    process = vertex.operation.process
+    variables = (one.partition("=") for one in process.env[-_VARIABLES_MAX:])
+    values = {f"${name[:100]}": value for name, _, value in variables}
+    values |= {"its user": process.user, "its directory": process.cwd, "its platform": str(vertex.platform)}
+    values[COMMAND] = str(process.args)
+    return {name: _digest(name, value)[-4:] for name, value in values.items()}
 
 
 def _digest(*parts: str) -> str:

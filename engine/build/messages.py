@@ -14,6 +14,7 @@ from engine.build.graph import Range as Range
 from engine.build.graph import SourceFile as SourceFile
 from engine.build.operations import Platform as Platform
 from engine.build.operations import Source as Source
+from engine.build.operations import Stat as Stat
 from engine.build.wire import Message
 
 NS = 1_000_000_000
@@ -124,13 +125,43 @@ class CacheOptions(Message, frozen=True):
     imports: tuple[Exporter, ...] = ()
 
 
+class Constraint(Message, frozen=True):
+    """On an attribute of a source."""
+
+    FIELDS: ClassVar[str] = "key=1:s value=2:s condition=3:i"
+    key: str = ""
+    value: str = ""
+    condition: int = 0
+
+
+class Selector(Message, frozen=True):
+    FIELDS: ClassVar[str] = "identifier=1:s kind=2:i constraints=3:*Constraint"
+    identifier: str = ""
+    kind: int = 0
+    constraints: tuple[Constraint, ...] = ()
+
+
+class PolicyRule(Message, frozen=True):
+    """See source_policy.py."""
+
+    FIELDS: ClassVar[str] = "action=1:i selector=2:Selector update=3:Source"
+    action: int = 0
+    selector: Selector = Selector()
+    update: Source = Source()
+
+
+class Policy(Message, frozen=True):
+    FIELDS: ClassVar[str] = "rules=2:*PolicyRule"
+    rules: tuple[PolicyRule, ...] = ()
+
+
 class SolveRequest(Message, frozen=True):
     """exporter, exporter_attributes: from clients that support only one."""
 
     FIELDS: ClassVar[str] = (
         "ref=1:s definition=2:b exporter=3:s exporter_attributes=4:{s,s} session=5:s frontend=6:s "
         "frontend_attributes=7:{s,s} cache=8:CacheOptions entitlements=9:*s frontend_inputs=10:{s,b} internal=11:t "
-        "exporters=13:*Exporter"
+        "policy=12:Policy exporters=13:*Exporter policy_session=15:s proxy_network=17:t"
     )
     ref: str = ""
     definition: bytes = b""
@@ -143,7 +174,10 @@ class SolveRequest(Message, frozen=True):
     entitlements: tuple[str, ...] = ()
     frontend_inputs: Mapping[str, bytes] = {}
     internal: bool = False
+    policy: Policy | None = None
     exporters: tuple[Exporter, ...] = ()
+    policy_session: str = ""
+    proxy_network: bool = False
 
 
 class SolveResponse(Message, frozen=True):
@@ -172,12 +206,25 @@ class HistoryUpdate(Message, frozen=True):
     finalize: bool = False
 
 
+class Descriptor(Message, frozen=True):
+    FIELDS: ClassVar[str] = "media_type=1:s digest=2:s size=3:i annotations=5:{s,s}"
+    media_type: str = ""
+    digest: str = ""
+    size: int = 0
+    annotations: Mapping[str, str] = {}
+
+
+class HistoryResult(Message, frozen=True):
+    FIELDS: ClassVar[str] = "attestations=2:*Descriptor"
+    attestations: tuple[Descriptor, ...] = ()
+
+
 class HistoryRecord(Message, frozen=True):
-    """A build without its results."""
+    """results: by platform, instead of result."""
 
     FIELDS: ClassVar[str] = (
         "ref=1:s frontend=2:s attributes=3:{s,s} error=5:Failure created=6:Time completed=7:Time cached_steps=15:i "
-        "total_steps=16:i completed_steps=17:i"
+        "total_steps=16:i completed_steps=17:i response=9:{s,s} result=10:HistoryResult results=11:{s,HistoryResult}"
     )
     ref: str = ""
     frontend: str = ""
@@ -188,6 +235,9 @@ class HistoryRecord(Message, frozen=True):
     cached_steps: int = 0
     total_steps: int = 0
     completed_steps: int = 0
+    response: Mapping[str, str] = {}
+    result: HistoryResult | None = None
+    results: Mapping[str, HistoryResult] = {}
 
 
 class HistoryEvent(Message, frozen=True):
@@ -309,23 +359,45 @@ class RefMap(Message, frozen=True):
     refs: Mapping[str, Ref] = {}
 
 
+class Attestation(Message, frozen=True):
+    """kind: 0 if the path is a file with a predicate, 1 for a folder of statements."""
+
+    FIELDS: ClassVar[str] = "kind=1:i metadata=2:{s,b} ref=3:Ref path=4:s predicate_type=5:s"
+    kind: int = 0
+    metadata: Mapping[str, bytes] = {}
+    ref: Ref | None = None
+    path: str = ""
+    predicate_type: str = ""
+
+
+class Attestations(Message, frozen=True):
+    FIELDS: ClassVar[str] = "attestations=1:*Attestation"
+    attestations: tuple[Attestation, ...] = ()
+
+
 class Result(Message, frozen=True):
     """plain_ref: for clients that support no other. One of the refs is set, or none for a result without files."""
 
-    FIELDS: ClassVar[str] = "plain_ref=1:s ref=3:Ref refs=4:RefMap metadata=10:{s,b}"
+    FIELDS: ClassVar[str] = "plain_ref=1:s ref=3:Ref refs=4:RefMap metadata=10:{s,b} attestations=12:{s,Attestations}"
     plain_ref: str = ""
     ref: Ref | None = None
     refs: RefMap | None = None
     metadata: Mapping[str, bytes] = {}
+    attestations: Mapping[str, Attestations] = {}
 
 
 class BridgeSolveRequest(Message, frozen=True):
-    FIELDS: ClassVar[str] = "definition=1:b frontend=2:s options=3:{s,s} frontend_inputs=13:{s,b} evaluate=14:t"
+    FIELDS: ClassVar[str] = (
+        "definition=1:b frontend=2:s options=3:{s,s} cache_imports=12:*Exporter frontend_inputs=13:{s,b} "
+        "evaluate=14:t policies=15:*b"
+    )
     definition: bytes = b""
     frontend: str = ""
     options: Mapping[str, str] = {}
+    cache_imports: tuple[Exporter, ...] = ()
     frontend_inputs: Mapping[str, bytes] = {}
     evaluate: bool = False
+    policies: tuple[bytes, ...] = ()
 
 
 class BridgeSolveResponse(Message, frozen=True):
@@ -345,10 +417,15 @@ class Inputs(Message, frozen=True):
 
 
 class ResolveConfigRequest(Message, frozen=True):
-    FIELDS: ClassVar[str] = "ref=1:s platform=2:Platform mode=3:s"
+    """name: for the progress. session, store: of an OCI layout."""
+
+    FIELDS: ClassVar[str] = "ref=1:s platform=2:Platform mode=3:s name=4:s session=6:s store=7:s"
     ref: str = ""
     platform: Platform | None = None
     mode: str = ""
+    name: str = ""
+    session: str = ""
+    store: str = ""
 
 
 class ResolveConfigResponse(Message, frozen=True):
@@ -359,9 +436,11 @@ class ResolveConfigResponse(Message, frozen=True):
 
 
 class SourceMetaRequest(Message, frozen=True):
-    FIELDS: ClassVar[str] = "source=1:Source platform=2:Platform"
+    FIELDS: ClassVar[str] = "source=1:Source platform=2:Platform name=3:s mode=4:s"
     source: Source | None = None
     platform: Platform | None = None
+    name: str = ""
+    mode: str = ""
 
 
 class ImageMeta(Message, frozen=True):
@@ -370,10 +449,26 @@ class ImageMeta(Message, frozen=True):
     config: bytes = b""
 
 
+class GitMeta(Message, frozen=True):
+    """commit: git's object."""
+
+    FIELDS: ClassVar[str] = "checksum=1:s commit=4:b"
+    checksum: str = ""
+    commit: bytes = b""
+
+
+class HttpMeta(Message, frozen=True):
+    FIELDS: ClassVar[str] = "checksum=1:s modified=3:Time"
+    checksum: str = ""
+    modified: Time | None = None
+
+
 class SourceMetaResponse(Message, frozen=True):
-    FIELDS: ClassVar[str] = "source=1:Source image=2:ImageMeta"
+    FIELDS: ClassVar[str] = "source=1:Source image=2:ImageMeta git=3:GitMeta http=4:HttpMeta"
     source: Source | None = None
     image: ImageMeta | None = None
+    git: GitMeta | None = None
+    http: HttpMeta | None = None
 
 
 class FileRange(Message, frozen=True):
@@ -394,24 +489,6 @@ class ReadDirectoryRequest(Message, frozen=True):
     ref: str = ""
     path: str = ""
     pattern: str = ""
-
-
-class Stat(Message, frozen=True):
-    """mode: Go's file mode."""
-
-    FIELDS: ClassVar[str] = (
-        "path=1:s mode=2:u uid=3:u gid=4:u size=5:i mod_time=6:i linkname=7:s devmajor=8:i devminor=9:i xattrs=10:{s,b}"
-    )
-    path: str = ""
-    mode: int = 0
-    uid: int = 0
-    gid: int = 0
-    size: int = 0
-    mod_time: int = 0
-    linkname: str = ""
-    devmajor: int = 0
-    devminor: int = 0
-    xattrs: Mapping[str, bytes] = {}
 
 
 class ReadDirectoryResponse(Message, frozen=True):
@@ -473,3 +550,44 @@ class AgentRequest(Message, frozen=True):
 
     FIELDS: ClassVar[str] = "id=1:s"
     id: str = ""
+
+
+# -- containerd's content service: OCI layouts of the client, and attestations in the history --------------------------
+
+
+class ContentRequest(Message, frozen=True):
+    """Of `Info` and `Read`. size: 0 for the rest."""
+
+    FIELDS: ClassVar[str] = "digest=1:s offset=2:i size=3:i"
+    digest: str = ""
+    offset: int = 0
+    size: int = 0
+
+
+class ContentSize(Message, frozen=True):
+    FIELDS: ClassVar[str] = "digest=1:s size=2:i"
+    digest: str = ""
+    size: int = 0
+
+
+class ContentInfo(Message, frozen=True):
+    FIELDS: ClassVar[str] = "info=1:ContentSize"
+    info: ContentSize | None = None
+
+
+class ContentChunk(Message, frozen=True):
+    FIELDS: ClassVar[str] = "offset=1:i data=2:b"
+    offset: int = 0
+    data: bytes = b""
+
+
+class ContentWrite(Message, frozen=True):
+    """action: 1 write, 2 commit."""
+
+    FIELDS: ClassVar[str] = "action=1:i ref=2:s total=3:i expected=4:s offset=5:i data=6:b"
+    action: int = 0
+    ref: str = ""
+    total: int = 0
+    expected: str = ""
+    offset: int = 0
+    data: bytes = b""

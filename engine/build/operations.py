@@ -270,6 +270,24 @@ class Symlink(Message, frozen=True):
     timestamp: int = 0
 
 
+class Stat(Message, frozen=True):
+    """The attributes of a file. mode: Go's file mode."""
+
+    FIELDS: ClassVar[str] = (
+        "path=1:s mode=2:u uid=3:u gid=4:u size=5:i mod_time=6:i linkname=7:s devmajor=8:i devminor=9:i xattrs=10:{s,b}"
+    )
+    path: str = ""
+    mode: int = 0
+    uid: int = 0
+    gid: int = 0
+    size: int = 0
+    mod_time: int = 0
+    linkname: str = ""
+    devmajor: int = 0
+    devminor: int = 0
+    xattrs: Mapping[str, bytes] = {}
+
+
 class FileAction(Message, frozen=True):
     """One change to a tree. input and secondary_input: first the inputs of the vertex, then the results of earlier
     actions; output: the number of the vertex's result, NONE for none. One of the five kinds is set."""

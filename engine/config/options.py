@@ -241,7 +241,7 @@ OPTIONS: tuple[Option, ...] = (
     _accept(
         "feature",
         Kind.FEATURES,
-        "this engine behaves the same with and without them",
+        "except that `buildkit=false` tells clients to use the classic builder",
         key="features",
         only=lambda features: not any(features.get(name) for name in ABSENT_FEATURES),
         accepted="every feature, on or off, except the refused ones",
@@ -437,6 +437,8 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         reason = without_password(str(error))
         shown = HIDDEN if option.kind is Kind.WEBHOOKS else _shown(source)
         raise ConfigError(f'invalid value "{shown}" for {option.name}: {reason}') from error
+    if option.kind is Kind.FEATURES and "buildkit" in value:
+        fields["buildkit"] = value["buildkit"]
     if not option.implemented:
         if not option.accepts(value):
             raise ConfigError(f"the option {option.name} is not implemented by this engine: {option.otherwise}")

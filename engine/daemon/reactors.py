@@ -16,7 +16,7 @@ from engine.aggregates.values.cluster import NodeDescription
 from engine.config.daemon import DaemonConfig
 from engine.drivers.ports.drift import Inspector
 from engine.reactors.base import ReactorContext
-from engine.reactors.build.service import Builds
+from engine.reactors.build.standby import Builder
 from engine.reactors.cluster.service import SwarmService
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.service import ContainerService
@@ -46,7 +46,7 @@ class Reactors:
         self._context = context
         self.mounts = VolumeMounts(context)
         self.images = Images(context)
-        self.builds = Builds(context, self.images)
+        self.builds = Builder(context, self.images)
         network = ContainerNetwork(context)
         steps = self.builds.processes
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), lambda: steps.running)

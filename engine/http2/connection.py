@@ -21,6 +21,8 @@ import h2.exceptions
 import h2.settings
 import trio
 
+from engine.http2.joining import Joiner
+
 STREAM_WINDOW_BYTES = 4 << 20
 CONNECTION_WINDOW_BYTES = 64 << 20
 UNREAD_BYTES_MAX = 64 << 20
@@ -32,6 +34,9 @@ FRAME_BYTES_MAX = 256 << 10
 """Of what is received: files come in fewer frames than with the default of 16 KiB."""
 STREAMS_MAX = 1000
 HEADERS_BYTES_MAX = 1 << 20
+UNANSWERED_MAX = 100_000
+"""Frames that a peer may send while it reads nothing. Replies to them wait in memory (CVE-2019-9512)."""
+_PREFACE_BYTES, _FRAMES_AT_ONCE = 24, 50
 
 Headers = Sequence[tuple[str, str]]
 
@@ -138,7 +143,8 @@ class Stream:
     # -- called by the connection --------------------------------------------------------------------------------------
 
     def append(self, data: bytes) -> None:
-        self._chunks.append(data)
+        if data:  # an empty frame is not the end
+            self._chunks.append(data)
         self.unread += len(data)
         self.wake()
 
@@ -172,6 +178,7 @@ class Connection:
         """Bytes, of all streams; and the part of the connection's window that is to be returned later."""
         self._has_frames, self._taken = trio.Event(), trio.Event()
         """Set while frames wait for the writer; set when the writer has taken them."""
+        self._unanswered = 0
         self.closed = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -183,7 +190,7 @@ class Connection:
                 nursery.start_soon(self._write, name="http2 writer")
                 task_status.started()
                 await self._read(nursery)
-            except (trio.BrokenResourceError, trio.ClosedResourceError, h2.exceptions.ProtocolError):
+            except (trio.BrokenResourceError, trio.ClosedResourceError, h2.exceptions.ProtocolError, ValueError):
                 pass
             finally:
                 self._close()
@@ -267,7 +274,7 @@ class Connection:
         try:
             while True:
                 await self._has_frames.wait()
-                data = self._frames.data_to_send()
+                data, self._unanswered = self._frames.data_to_send(), 0
                 self._has_frames = trio.Event()
                 self._taken.set()
                 self._taken = trio.Event()
@@ -285,9 +292,15 @@ class Connection:
 
     async def _read(self, nursery: trio.Nursery) -> None:
         data = self._early or await self._transport.receive_some(READ_BYTES)
-        while data:
-            for event in self._frames.receive_data(data):
-                self._handle(event, nursery)
+        joiner = Joiner(_PREFACE_BYTES if self._serve else 0)
+        while data and self._unanswered < UNANSWERED_MAX:
+            frames = joiner.frames(data, self._frames.max_inbound_frame_size, FRAME_BYTES_MAX)
+            for number, frame in enumerate(frames, 1):
+                for event in self._frames.receive_data(frame):
+                    self._handle(event, nursery)
+                self._unanswered += 1
+                if not number % _FRAMES_AT_ONCE:
+                    await trio.lowlevel.checkpoint()
             self._has_frames.set()  # replies to PING and SETTINGS, and the connection's window
             data = await self._transport.receive_some(READ_BYTES)
 

@@ -179,9 +179,8 @@ class Caller:
             await stream.send(framed(request), end=True)
             answer = await Messages(stream).one()
             await finish(stream)
-        except BaseException:
+        finally:
             stream.reset()
-            raise
         return answer
 
 
@@ -189,6 +188,11 @@ async def finish(stream: Stream) -> None:
     """Wait for the end of a call. Raises its status if it failed."""
     while await stream.receive():
         continue
+    raise_status(stream)
+
+
+def raise_status(stream: Stream) -> None:
+    """Raise the status of a call that has ended, if it failed."""
     said = dict(stream.trailers or stream.headers)
     details = said.get("grpc-status-details-bin", "")
     try:

@@ -67,7 +67,8 @@ class Builds:
             return
         match event:
             case BuildStepDone():
-                self._builds[recorded.key] = replace(build, steps=build.steps + 1, found=build.found + event.found)
+                found = build.found + bool(event.found or event.step.made_at)
+                self._builds[recorded.key] = replace(build, steps=build.steps + 1, found=found)
                 return
             case BuildFinished():
                 self._builds[recorded.key] = replace(build, ended_at=event.at)

@@ -48,7 +48,7 @@ class Images(States[ImageState]):
 
     def lookup(self, text: str) -> ImageState | None:
         """Find an image by name, digest or id. Returns None if there is none."""
-        if text.startswith("sha256:") and (state := self.get(text)) is not None:
+        if text.startswith("sha256:") and (state := self.get(text) or self._described_by(text)) is not None:
             return state
         if (state := self.get(f"sha256:{text}")) is not None:
             return state
@@ -62,6 +62,16 @@ class Images(States[ImageState]):
         if _HEX_PREFIX.fullmatch(text):
             return self.by_prefix(f"sha256:{text.removeprefix('sha256:')}")
         return None
+
+    def _described_by(self, digest: str) -> ImageState | None:
+        """Find an image by the digest of its index or manifest, which buildx writes to `--iidfile` if there is one."""
+        found = self.of_index(digest) or [
+            state
+            for state in self
+            if (state.manifest is not None and state.manifest.digest == digest)
+            or any(name.endswith(f"@{digest}") for name in state.repository_digests)
+        ]
+        return max(found, key=lambda state: bool(state.references), default=None)
 
     def find(self, text: str) -> ImageState:
         """Like `lookup`, but raises Rejected: NOT_FOUND with the message that makes the CLI pull, INVALID if the text

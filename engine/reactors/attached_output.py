@@ -27,11 +27,12 @@ async def run_attached(
     *,
     exec_id: str = "",
     multiplexed: bool,
+    stdin: bool = False,
     drain_s: float = math.inf,
 ) -> T:
     """Return the result of `run`, which starts the process and waits for its end. read: reads the output until the
     socket's end; multiplexed: with 8-byte frames. drain_s: how long to wait for the end of the output after the end of
-    the process. Raises PortError."""
+    the process. stdin: what `read` writes to the socket is the input of the process. Raises PortError."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     outcome: T | PortError
@@ -48,7 +49,7 @@ async def run_attached(
                     container_id,
                     theirs.fileno(),
                     exec_id=exec_id,
-                    stdin=False,
+                    stdin=stdin,
                     stdout=True,
                     stderr=True,
                     multiplexed=multiplexed,

@@ -38,7 +38,7 @@ async def test_ping_answers_get_and_head_with_the_headers_every_client_reads() -
         assert headers["server"].startswith("Docker/")
         assert headers["swarm"] == "inactive"
         assert headers["docker-experimental"] == "false"
-        assert headers["builder-version"] == "1"
+        assert headers["builder-version"] == "2"
         assert "no-store" in headers["cache-control"]
         status, headers, body = await engine.ask("HEAD", "/v1.24/_ping")
         assert (status, body, headers["api-version"]) == (200, b"", "1.53")

@@ -130,7 +130,6 @@ def test_what_is_no_dockerfile_is_refused_before_anything_is_built(engine: Engin
     assert post(engine, {"Dockerfile": ""})[0] == 400
     assert post(engine, {"Dockerfile": "FROM busybox"}, "buildargs=nonsense")[0] == 400
     assert post(engine, {"Dockerfile": "FROM busybox"}, "t=UPPER")[0] == 400
-    assert post(engine, {"Dockerfile": "FROM busybox"}, "squash=1")[0] == 400
     status, said = post(engine, {"Dockerfile": "FROM busybox"}, "remote=x")
     assert (status, said[0]["message"]) == (400, "remoteURL (x) could not be recognized as URL")
     status, said = post(engine, {"other": "FROM busybox"})
@@ -271,3 +270,8 @@ def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> No
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
     failed = build_by()
     assert failed.returncode and "exit code: 3" in failed.stderr and "seen" in failed.stderr
+
+
+def test_squash_is_refused(engine: Engine) -> None:
+    """BLD-22."""
+    assert post(engine, {"Dockerfile": "FROM busybox"}, "squash=1")[0] == 400

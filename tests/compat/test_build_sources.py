@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 import subprocess
 import sys
@@ -101,3 +102,14 @@ def test_add_brings_files_behind_urls(engine: Engine, server: str, tmp_path: Pat
     assert "digest mismatch" in engine.cli("build", context, check=False).stderr
     write(tmp_path, {"context/Dockerfile": f"FROM busybox\nADD {server}/no /\n"})
     assert "404" in engine.cli("build", context, check=False).stderr
+
+
+def test_a_download_with_a_checksum_is_kept(engine: Engine, server: str, tmp_path: Path) -> None:
+    """BLD-06: until the cache is pruned."""
+    checksum = hashlib.sha256(b"text").hexdigest()
+    write(tmp_path, {"file": "text", "Dockerfile": f"FROM scratch\nADD --checksum=sha256:{checksum} {server}/file /\n"})
+    engine.cli("build", str(tmp_path))
+    (tmp_path / "file").unlink()
+    engine.cli("build", str(tmp_path))
+    engine.post("/build/prune?all=1")
+    assert "404" in engine.cli("build", str(tmp_path), check=False).stderr

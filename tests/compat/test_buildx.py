@@ -200,7 +200,7 @@ def test_a_client_that_leaves_ends_its_build(engine: Engine, tmp_path: Path) -> 
 
 
 def test_replay_says_why_a_step_was_done_again(engine: Engine, tmp_path: Path) -> None:
-    """BLD-07: with the names of the changed files."""
+    """BLD-07, WIN-24: with the names of the changed files."""
     write(tmp_path, {
         "Dockerfile": "FROM busybox\nARG who=me\nCOPY src /src\nRUN cat /src/* > /all\nRUN true\n",
         "src/one": "1\n", "src/two": "2\n", "other": "",
@@ -222,7 +222,7 @@ def test_replay_says_why_a_step_was_done_again(engine: Engine, tmp_path: Path) -
         "[4/4] RUN true": "it depends on `[3/4] RUN cat /src/* > /all`, which has changed",
     }
     build(engine, tmp_path, "-t", "why", "--build-arg", "who=you")
-    assert why("why", "cat")["[3/4] RUN cat /src/* > /all"].startswith("a variable, an argument")
+    assert why("why", "cat")["[3/4] RUN cat /src/* > /all"] == "$who has changed"
     build(engine, tmp_path, "-t", "why", "--no-cache")
     assert set(why().values()) == {"--no-cache was given"}
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY src /src\nRUN ls\n"})

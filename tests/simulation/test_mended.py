@@ -458,7 +458,7 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
     async def story(world: World) -> None:
         await world.ask("GET", "/networks", status=200)
         assert world.lives.engine is not None
-        builds = world.lives.engine._reactors.builds
+        builds = await world.lives.engine._reactors.builds.service()
         assert (
             await cancel_everywhere(lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.at_rest) > 8
         )

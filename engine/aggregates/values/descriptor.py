@@ -30,6 +30,7 @@ OCI_LAYER_ZSTD = "application/vnd.oci.image.layer.v1.tar+zstd"
 MANIFESTS = frozenset({DOCKER_MANIFEST, OCI_MANIFEST})
 INDEXES = frozenset({DOCKER_MANIFEST_LIST, OCI_INDEX})
 SCHEMA1 = frozenset({DOCKER_SCHEMA1, DOCKER_SCHEMA1_SIGNED})
+DOCKER_LAYERS = {"uncompressed": DOCKER_LAYER, "gzip": DOCKER_LAYER_GZIP, "zstd": DOCKER_LAYER_ZSTD}
 
 
 class Descriptor(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,3 +45,20 @@ def descriptor_of(body: bytes, media_type: str) -> Descriptor:
     """Return the descriptor of a blob with this content."""
     digest = Digest("sha256:" + hashlib.sha256(body).hexdigest())
     return Descriptor(media_type=media_type, digest=digest, size=len(body))
+
+
+class Codec(msgspec.Struct, frozen=True, kw_only=True):
+    """How layers are compressed. name: `gzip`, `zstd` or `uncompressed`. level: None for the fast default. is_forced:
+    also layers that are compressed in another way."""
+
+    name: str = "gzip"
+    level: int | None = None
+    is_forced: bool = False
+
+
+GZIP = Codec()
+
+
+def codec_of(layer: Descriptor) -> str:
+    """Return the name of a layer's codec, by its media type."""
+    return next((name for name in ("gzip", "zstd") if layer.media_type.endswith(name)), "uncompressed")

@@ -18,8 +18,9 @@ from typing import Any
 import trio
 
 from engine.api.http.errors import unwrap
+from engine.api.http.http2 import Http2Requests
 from engine.api.http.peer import Peer
-from engine.api.http.protocols import HttpProtocols, Server
+from engine.api.http.protocols import Http2Preface, HttpProtocols, Server
 from engine.api.http.sending import send_at_once
 from engine.bulkhead import Bulkhead
 
@@ -59,7 +60,11 @@ class Connection:
             state = {"connection": self, "peer": self._relayed or Peer.of(self._stream.socket)}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)
-                await self._read_data()
+                try:
+                    await self._read_data()
+                except Http2Preface as preface:
+                    with trio.CancelScope() as self._read_scope:
+                        await Http2Requests(self._server, self, self._stream, state).run(preface.args[0])
         except OSError:
             pass  # the client has disconnected
         except Exception as error:

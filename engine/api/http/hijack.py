@@ -71,13 +71,13 @@ class Hijacked:
         with suppress(OSError):
             self._stream.socket.shutdown(socket.SHUT_WR)
 
-    async def receive(self) -> bytes:
+    async def receive(self, max_bytes: int = 65536) -> bytes:
         """Return the client's next bytes, b"" at the end. For streams that the engine serves itself."""
         if self.early_input:
             early, self.early_input = self.early_input, b""
             return early
         try:
-            return bytes(await self._stream.receive_some(65536))
+            return bytes(await self._stream.receive_some(max_bytes))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return b""
 

@@ -1,6 +1,6 @@
 """Hypercorn's protocols for one connection, with changes for Docker's clients.
 
-Owns streamed bodies, HTTP/2, and releasing a request for a hijack. Does not know: sockets, routes, versions.
+Owns streamed bodies, and releasing a request for a hijack. Does not know: sockets, routes, versions.
 
 Differences from hypercorn:
 - Messages to the application are limited by their bytes, not by their number. With hypercorn's limit, the sender waits
@@ -29,7 +29,7 @@ from hypercorn.protocol.events import Body, EndBody
 from hypercorn.protocol.events import Event as StreamEvent
 from hypercorn.protocol.events import Request as RequestEvent
 from hypercorn.protocol.events import Response as ResponseEvent
-from hypercorn.protocol.h11 import STREAM_ID, H2ProtocolAssumedError, H11Protocol
+from hypercorn.protocol.h11 import STREAM_ID, H11Protocol
 from hypercorn.protocol.http_stream import HTTPStream
 from hypercorn.trio.task_group import TaskGroup
 from hypercorn.trio.worker_context import WorkerContext
@@ -241,6 +241,10 @@ class RequestRunner(TaskGroup):
             await send(None)
 
 
+class Http2Preface(Exception):  # noqa: N818 - no error
+    """The client speaks HTTP/2 (http2.py). The argument is all that it has sent."""
+
+
 class _Paused(Exception):  # noqa: N818 - no error
     """The next request arrives while one is in progress."""
 
@@ -379,7 +383,7 @@ class EngineProtocol(H11Protocol):
 
     async def _check_protocol(self, event: h11.Request) -> None:
         if event.method == b"PRI" and event.target == b"*" and event.http_version == b"2.0":
-            raise H2ProtocolAssumedError(b"PRI * HTTP/2.0\r\n\r\n" + self.connection.trailing_data[0])
+            raise Http2Preface(b"PRI * HTTP/2.0\r\n\r\n" + self.connection.trailing_data[0])
         self._doubtful = {name for name, _ in event.headers} >= {b"content-length", b"transfer-encoding"}
 
     def forget_stream(self) -> bytes:

@@ -23,16 +23,13 @@ from engine.api.http.streaming import Emit, progress_stream
 from engine.api.operations.image_platforms import platform_of
 from engine.api.operations.prune import record_prune
 from engine.api.params import Query, cause_of, credentials_from
-from engine.build.dockerfile.git import parse_git
 from engine.drivers.ports.registry import Credentials
-from engine.planning.build_requests import ArchiveBuild
+from engine.planning.build_requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
 from engine.planning.cache_policy import AGES, Prune, terms_of
 
 T = TypeVar("T")
 _LIMITS = ("memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "cpusetcpus", "cpusetmems")
 _CACHE_FILTERS = frozenset("until unused-for id parent type description inuse shared private".split())
-CLIENT, UPLOAD = "client-session", "upload-request"
-"""Values of `remote` that mean the client itself."""
 _OWN_NETWORKS = frozenset({"", "default", "bridge"})
 
 
@@ -50,7 +47,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         query = Query.of(request)
         _refuse_what_is_missing(query)
-        wish, cause, builds = wish_of(query, request, context), cause_of(request), service_of(context)
+        wish, cause, builds = wish_of(query, request, context), cause_of(request), await service_of(context)
 
         async def produce(emit: Emit) -> None:
             await builds.build_archive(wish, request.body, emit, cause)
@@ -62,7 +59,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         client_id = Query.of(current_request()).text("id")
         if not client_id:
             raise Rejected(Reason.INVALID, "build ID not provided")
-        service_of(context).cancel(client_id)
+        (await service_of(context)).cancel(client_id)
         return empty(200)
 
     @routes.post("/build/prune")
@@ -70,7 +67,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         """BLD-13."""
         request = current_request()
         wanted = _prune_of(Query.of(request), request, context.clock.now_ns())
-        gone = await service_of(context).prune(wanted, cause_of(request))
+        gone = await (await service_of(context)).prune(wanted, cause_of(request))
         reclaimed = sum(record.size for record in gone)
         await record_prune(context, "builder", reclaimed, cause_of(request))
         return json_response({"CachesDeleted": [record.id for record in gone], "SpaceReclaimed": reclaimed})
@@ -102,10 +99,10 @@ def _prune_of(query: Query, request: EngineRequest, now_ns: int) -> Prune:
     )
 
 
-def service_of(context: ApiContext) -> BuildService:
+async def service_of(context: ApiContext) -> BuildService:
     if context.builds is None:
         raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it can not build images")
-    return context.builds
+    return await context.builds.service()
 
 
 def _refuse_what_is_missing(query: Query) -> None:
@@ -113,12 +110,6 @@ def _refuse_what_is_missing(query: Query) -> None:
         raise Rejected(Reason.INVALID, "squash is only supported with experimental mode")
     if query.text("version") not in ("", "1", "2"):
         raise Rejected(Reason.INVALID, f'invalid version "{query.text("version")}"')
-    if query.text("version") == "2":
-        if not query.text("session"):
-            raise Rejected(Reason.INVALID, "buildkit requires a session")
-        if query.text("outputs") not in ("", "null", "[]") or query.text("remote") == UPLOAD:
-            words = "POST /build with version=2: outputs and archives from stdin are not supported, use buildx"
-            raise Rejected(Reason.NOT_IMPLEMENTED, words)
     if query.all("securityopt"):
         raise Rejected(Reason.INVALID, "security options are not supported on linux")
 
@@ -126,10 +117,10 @@ def _refuse_what_is_missing(query: Query) -> None:
 def wish_of(query: Query, request: EngineRequest, context: ApiContext) -> ArchiveBuild:
     """Raises Rejected(INVALID) for invalid parameters."""
     network = query.text("networkmode")
-    remote = "" if query.text("remote") == CLIENT else _remote(query.text("remote"))
+    is_buildkit, remote = query.text("version") == "2", query.text("remote")
     ulimits = _json(query, "ulimits", tuple[_Ulimit, ...], "ulimit settings")
     options = {
-        "context": remote,
+        "context": "" if is_buildkit and remote in (CLIENT, UPLOAD) else _remote(remote),
         "filename": query.text("dockerfile") or "Dockerfile",
         "target": query.text("target"),
         "cgroup-parent": query.text("cgroupparent"),
@@ -158,12 +149,16 @@ def wish_of(query: Query, request: EngineRequest, context: ApiContext) -> Archiv
         credentials=_credentials(request),
         build_id=query.text("buildid"),
         remote=remote,
-        session=query.text("session") if query.text("version") == "2" else "",
+        is_buildkit=is_buildkit,
+        session=query.text("session"),
+        outputs=_json(query, "outputs", tuple[BuildOutput, ...], "outputs"),
     )
 
 
 def _remote(address: str) -> str:
     """Check the address of a context: empty, of a repository, or a URL."""
+    from engine.build.dockerfile.git import parse_git  # an engine that never builds does not load the frontend
+
     if address and not address.startswith(("http://", "https://")) and parse_git(address) is None:
         raise Rejected(Reason.INVALID, f"remoteURL ({address}) could not be recognized as URL")
     return address

@@ -12,6 +12,7 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.api.context import ApiContext
 from engine.api.http.hijack import HIJACKED, Hijacked, hijack
 from engine.api.http.request import EngineRequest, current_request
+from engine.api.http.responses import empty
 from engine.api.params import cause_of
 from engine.api.routes.build import service_of
 
@@ -25,8 +26,11 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.post("/grpc")
     async def grpc() -> Response:
         request = current_request()
+        builds, cause = await service_of(context), cause_of(request)
+        if (call := request.state.get("call")) is not None:  # engine/api/http/http2.py
+            await builds.serve_call(call, cause)
+            return empty(200)
         _check_upgrade(request)
-        builds, cause = service_of(context), cause_of(request)
         async with hijack(request, multiplexed=False, answer=SWITCHING) as client:
             await builds.serve_grpc(_Transport(client), b"", cause)
         return HIJACKED
@@ -41,7 +45,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         shared_key = request.headers.get(f"{_SESSION}sharedkey", "")
         methods = request.headers.getlist(f"{_SESSION}grpc-method")
         async with hijack(request, multiplexed=False, answer=SWITCHING) as client:
-            await service_of(context).serve_session(session_id, shared_key, methods, _Transport(client), b"")
+            await (await service_of(context)).serve_session(session_id, shared_key, methods, _Transport(client), b"")
         return HIJACKED
 
     return routes
@@ -64,4 +68,4 @@ class _Transport:
         await self._client.send_all(data)
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        return await self._client.receive()
+        return await self._client.receive(max_bytes)

@@ -25,13 +25,13 @@ NO_CACHE = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "n
 PING_HEADERS = {
     **versions.COMMON_HEADERS,
     **NO_CACHE,
-    "Builder-Version": "1",  # with 2, the CLI would build through BuildKit by default
     "Docker-Experimental": "false",
 }
 
 
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("system", __name__)
+    builder = {"Builder-Version": "2" if context.config.buildkit else "1"}  # the default of clients (BLD-19)
 
     def swarm_header() -> str:
         return swarm_shapes.ping_header(context.swarm.status if context.swarm is not None else SwarmStatus())
@@ -40,7 +40,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def ping() -> Response:
         bodies = {swarm_header(): b"OK"}  # there is none to repeat after the header has changed
         response = repeatable(lambda: bodies[swarm_header()], "text/plain; charset=utf-8")
-        response.headers.extend({**PING_HEADERS, "Swarm": swarm_header()})
+        response.headers.extend({**PING_HEADERS, **builder, "Swarm": swarm_header()})
         return response
 
     @routes.get("/version")

@@ -242,6 +242,7 @@ class Contexts:
         self, context: NamedContext, name: str, platform: Platform
     ) -> Generator[Question, Any, LoadedContext]:
         store, at, digest = name.partition("@")
+        store = store.partition(":")[0]  # without the tag, which the client has resolved
         if not at:
             raise Fault(f"oci-layout reference {quoted(name)} has no digest")
         reference = str(msgspec.structs.replace(_reference(context.name), digest=digest))

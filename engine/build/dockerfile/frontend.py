@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -29,7 +29,7 @@ from engine.build.dockerfile.interface import (
 from engine.build.dockerfile.lint import NO_EMPTY_CONTINUATION, Choice, Linter, parse_choice
 from engine.build.dockerfile.options import Options, parse_options
 from engine.build.dockerfile.stages import Conversion, StageState
-from engine.build.dockerfile.steps import assemble
+from engine.build.dockerfile.steps import Output, assemble
 from engine.build.dockerfile.validate import validate_base_images, validate_casing, validate_stage_names
 from engine.build.graph import SourceFile
 from engine.build.operations import Platform
@@ -149,7 +149,7 @@ def _image(
     linter: Linter,
 ) -> Generator[Question, Any, BuiltImage]:
     options = msgspec.structs.replace(options, platforms=(platform,) if platform else ())
-    target, epoch_s = yield from _converted(request, options, contexts, file.data, linter)
+    target, conversion = yield from _converted(request, options, contexts, file.data, linter)
     shown = platform or platforms.normalized(request.platform)
     return BuiltImage(
         id=platforms.spelled(shown),
@@ -157,14 +157,30 @@ def _image(
         graph=assemble(target.output, file),
         config=target.image.render(),
         base_config=target.base_config,
-        epoch_s=epoch_s,
+        epoch_s=conversion.epoch_s,
+        scanned={name: assemble(output, file) for name, output in _scanned(conversion, target)},
     )
+
+
+def _scanned(conversion: Conversion, target: StageState) -> Iterator[tuple[str, Output | None]]:
+    """Yield what `BUILDKIT_SBOM_SCAN_CONTEXT` and `_STAGE` select. Their values are true, or names of stages."""
+
+    def is_selected(stage: StageState, name: str) -> bool:
+        own = stage.arguments.get(name)
+        value = own.value if own is not None and own.value is not None else conversion.globals.get(name, "")
+        return value.lower() in ("1", "t", "true") or stage.shown_name in filter(None, value.split(","))
+
+    if is_selected(target, "BUILDKIT_SBOM_SCAN_CONTEXT"):
+        yield "context", conversion.contexts.main(conversion.context_paths)
+    for stage in target.reachable():
+        if stage is not target and stage.stage is not None and is_selected(stage, "BUILDKIT_SBOM_SCAN_STAGE"):
+            yield stage.shown_name, stage.output
 
 
 def _converted(
     request: Request, options: Options, contexts: Contexts, data: bytes, linter: Linter, is_all: bool = False
-) -> Generator[Question, Any, tuple[StageState, int | None]]:
-    """Return the target stage, and SOURCE_DATE_EPOCH."""
+) -> Generator[Question, Any, tuple[StageState, Conversion]]:
+    """Return the target stage, and its conversion."""
     dockerfile = _read(data, linter)
     validate_stage_names(dockerfile, linter)
     validate_casing(dockerfile, linter)
@@ -173,7 +189,7 @@ def _converted(
     conversion.globals, conversion.declared = conversion.read_globals(options.arguments)
     conversion.epoch_s = yield from resolve_epoch(conversion)
     target = yield from convert(conversion, is_all)
-    return target, conversion.epoch_s
+    return target, conversion
 
 
 def _read(data: bytes, linter: Linter) -> Dockerfile:

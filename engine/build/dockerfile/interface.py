@@ -8,7 +8,7 @@ frontend can add the line of the Dockerfile. `drive` in this module shows the lo
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -45,8 +45,8 @@ class ReadFiles(Value, frozen=True):
 
 
 class ImageQuery(Value, frozen=True):
-    """The configuration of an image. mode: `default`, `pull` or `local`. name: for the progress. layout: the client's
-    OCI layout to search instead of a registry, as (session, store)."""
+    """The configuration of an image. mode: `pull` asks the registry also for an image that is here.
+    name: for the progress. layout: the client's OCI layout to search instead of a registry, as (session, store)."""
 
     reference: str
     platform: Platform
@@ -100,6 +100,9 @@ class LintWarning(Value, frozen=True):
 
 
 Question = ReadFiles | ResolveImages | ReadTime | Warn
+T = TypeVar("T")
+Asking = Generator[Question, Any, T]
+"""A computation that needs answers."""
 
 
 # -- the outcome -------------------------------------------------------------------------------------------------------
@@ -107,7 +110,8 @@ Question = ReadFiles | ResolveImages | ReadTime | Warn
 
 class BuiltImage(Value, frozen=True):
     """The graph of one platform, and the configuration of its image, without `rootfs.diff_ids`, which the exporter
-    adds; config and base_config are JSON. epoch_s: SOURCE_DATE_EPOCH."""
+    adds; config and base_config are JSON. epoch_s: SOURCE_DATE_EPOCH. scanned: stages and the context by
+    name, if the Dockerfile wants them in the SBOM."""
 
     id: str
     platform: Platform
@@ -115,6 +119,7 @@ class BuiltImage(Value, frozen=True):
     config: bytes
     base_config: bytes = b""
     epoch_s: int | None = None
+    scanned: Mapping[str, Graph] = {}
 
 
 class Outcome(Value, frozen=True):

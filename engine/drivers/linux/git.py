@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 
 import trio
 
-from engine.drivers.ports.repositories import Checkout, Repository
+from engine.drivers.ports.repositories import Checkout, Commit, Repository
 from engine.errors import Fault, PortError
 
 _COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
@@ -36,7 +36,7 @@ SILENCE_S = 60
 class LinuxRepositories:
     """See engine/drivers/ports/repositories.py."""
 
-    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> str:
+    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
         git = _Git(repository, directory)
         if wanted.checksum and not _CHECKSUM.fullmatch(wanted.checksum):
             words = f"invalid checksum {wanted.checksum} for Git URL, expected hex commit hash"
@@ -57,11 +57,13 @@ class LinuxRepositories:
         await git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
         if wanted.submodules:
             await git.run("submodule", "update", "--init", "--recursive", "--depth=1")
+        text = await git.run("cat-file", "commit", commit)
+        time = re.search(r"^committer .* ([0-9]{1,10}) \S+$", text, re.MULTILINE)
+        seconds = int(time[1]) if time else 0
         if wanted.commit_times:
-            seconds = int(await git.run("show", "--no-patch", "--format=%ct", commit))
             await trio.to_thread.run_sync(_set_times, directory, seconds * 1_000_000_000)
         await trio.to_thread.run_sync(_remove_git, directory, wanted.keep_git)
-        return commit
+        return Commit(id=commit, time_s=seconds, text=f"{text}\n")
 
 
 class _Git:

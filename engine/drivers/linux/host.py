@@ -3,9 +3,11 @@ read at each call."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import platform
+import re
 from pathlib import Path
 
 from engine.aggregates.values.cpusets import numbers
@@ -14,6 +16,12 @@ from engine.drivers.ports.host import HostFacts
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "ppc64le": "ppc64le", "s390x": "s390x"}
 """The kernel's names of architectures -> Go's."""
+
+_ELF_MACHINES = {
+    "02 3e00": "amd64", "01 0300": "386", "02 b700": "arm64", "01 2800": "arm", "02 f300": "riscv64",
+    "02 1500": "ppc64le", "02 0016": "s390x", "02 0800": "mips64le", "02 0008": "mips64", "02 0201": "loong64",
+}  # fmt: skip
+"""By the bytes of EI_CLASS and e_machine in an ELF header."""
 
 _V1_LIMITS = {
     "memory": "memory/memory.limit_in_bytes",
@@ -92,6 +100,9 @@ class LinuxHost:
                 found = point, kind
         return FILE_SYSTEMS.get(found[1], found[1])
 
+    def emulated(self) -> tuple[str, ...]:
+        return emulated_in(Path("/proc/sys/fs/binfmt_misc"))
+
     def cpu_usage(self) -> tuple[int, int]:
         """Sum the first seven columns of /proc/stat, as moby's stats collector does."""
         first, *lines = self._read("proc/stat").splitlines()
@@ -162,3 +173,15 @@ class LinuxHost:
         if (self._root / "proc/self/ns/cgroup").exists():
             offered.add("cgroupns")
         return frozenset(offered)
+
+
+def emulated_in(binfmt: Path) -> tuple[str, ...]:
+    """Return the architectures of the entries with the flag F. The kernel looks for other emulators inside the
+    container, where they do not exist."""
+    found = set()
+    for path in binfmt.glob("*"):
+        with contextlib.suppress(OSError):  # `register` cannot be read
+            pattern = r"enabled\n.*\nflags: \w*F\w*\noffset 0\nmagic 7f454c46(..).{26}(....)"
+            if entry := re.match(pattern, path.read_text(errors="replace")):
+                found.add(_ELF_MACHINES.get(" ".join(entry.groups())))
+    return tuple(sorted(filter(None, found)))

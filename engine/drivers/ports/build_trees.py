@@ -15,7 +15,7 @@ import msgspec
 
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.build.keys import Selection
-from engine.build.operations import FileAction
+from engine.build.operations import FileAction, Stat
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
 
@@ -23,6 +23,11 @@ Part = str
 """An image layer's ChainID, or the id (64 hex digits) of what a step wrote."""
 Tree = tuple[Part, ...]
 """Lowest part first. A tree without parts is empty."""
+
+
+def is_layer(part: Part) -> bool:
+    """Whether a part belongs to an image, and not to the step that wrote it."""
+    return part.startswith("sha256:")
 
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,9 +59,10 @@ class Peer(Protocol):
 
 class Received(msgspec.Struct, frozen=True, kw_only=True):
     """What a client sent. is_new: False when everything was there already; then no part was made. changed: how many
-    files are not as in the earlier part, 0 without one; names: of the first of them."""
+    files are not as in the earlier part, 0 without one; names: of the first of them. size: bytes that were sent."""
 
     is_new: bool
+    size: int = 0
     changed: int = 0
     names: tuple[str, ...] = ()
 
@@ -164,8 +170,30 @@ class BuildTrees(Protocol):
         """Return existing files by path. length: 0 for the whole file, at most 64 MiB."""
         ...
 
-    async def pack(self, part: Part, claim: Claim) -> ImportedLayer:
-        """Return the blob of a part, which is made only once. Several parts may be packed concurrently."""
+    async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
+        """Return the attributes of a file, or of the files inside a directory, sorted; their paths are last names.
+        pattern: for these names. Raises PortError(NOT_FOUND)."""
+        ...
+
+    async def checksums(self, tree: Tree) -> Mapping[str, str]:
+        """Return the digest of each regular file, by its path without a leading slash."""
+        ...
+
+    async def archive_time(self, part: Part) -> int:
+        """Return the time of the newest file in an archive from `save`, ns; 0 if it is no archive."""
+        ...
+
+    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
+        """Make a sealed part with the changes from one tree to another."""
+        ...
+
+    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
+        """Make a sealed part with the files of a layer. `pack` returns `imported` as long as its blob exists."""
+        ...
+
+    async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
+        """Return the blob of a part, which is made only once. Several parts may be packed concurrently.
+        latest_s: replaces later times of files."""
         ...
 
     async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:

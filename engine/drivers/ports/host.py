@@ -50,6 +50,11 @@ class Host(Protocol):
         determined. Fast enough for the event loop."""
         ...
 
+    def emulated(self) -> tuple[str, ...]:
+        """Return the architectures for which binfmt_misc has an emulator that works in containers, in Go's names. Fast
+        enough for the event loop."""
+        ...
+
     def cpu_usage(self) -> tuple[int, int]:
         """Return (CPU time of all CPUs since boot in ns, over all states; number of online CPUs). A container's CPU
         usage is relative to it."""

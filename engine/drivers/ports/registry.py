@@ -55,6 +55,15 @@ class WebContent(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     chunks: AsyncIterator[bytes]
     modified_at_ns: int = 0
+    etag: str = ""
+
+
+class WebRequest(msgspec.Struct, frozen=True):
+    method: str = "GET"
+    body: bytes | AsyncIterator[bytes] | None = None
+
+
+GET = WebRequest()
 
 
 class Registry(Protocol):
@@ -113,7 +122,9 @@ class Registry(Protocol):
         cannot be reached."""
         ...
 
-    def download(self, url: str, headers: Mapping[str, str] | None = None) -> AbstractAsyncContextManager[WebContent]:
+    def download(
+        self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
+    ) -> AbstractAsyncContextManager[WebContent]:
         """What is at a URL, which need be no registry's; read within the block. Raises PortError, before it or while it
         is read."""
         ...

@@ -36,8 +36,16 @@ class Checkout(msgspec.Struct, frozen=True, kw_only=True):
     commit_times: bool = False
 
 
+class Commit(msgspec.Struct, frozen=True, kw_only=True):
+    """id: hexadecimal. time_s: of its committer. text: git's object."""
+
+    id: str
+    time_s: int
+    text: str
+
+
 class Repositories(Protocol):
-    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> str:
+    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
         """Check out into an empty directory and return the commit. Raises PortError with git's message, without
         secrets, also if the server sends nothing for a minute."""
         ...

@@ -12,6 +12,7 @@ from typing import Protocol
 
 import msgspec
 
+from engine.aggregates.values.descriptor import GZIP, Codec
 from engine.aggregates.values.descriptor import Descriptor as Descriptor
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.platform import Platform
@@ -243,20 +244,24 @@ class ImportedLayer(msgspec.Struct, frozen=True, kw_only=True):
 
 class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image to write to an archive. manifest: None if there is none yet. references: its names in the archive. part:
-    it is included only as part of an index."""
+    it is included only as part of an index. annotations: of its entries in `index.json`."""
 
     config: Descriptor
     manifest: Descriptor | None
     layers: tuple[LoadedLayer, ...]
     references: tuple[str, ...] = ()
     part: bool = False
+    annotations: Mapping[str, str] = {}
 
 
 class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
-    """An index of some of the images in an archive. references: the names that stand for it."""
+    """An index of some of the images in an archive. references: the names that stand for it. blobs: of its
+    attestations. annotations: of its entries in `index.json`."""
 
     index: Descriptor
     references: tuple[str, ...]
+    blobs: tuple[Descriptor, ...] = ()
+    annotations: Mapping[str, str] = {}
 
 
 class ImageArchives(Protocol):
@@ -281,8 +286,10 @@ class ImageArchives(Protocol):
         """Load a tar of a root file system, compressed or not."""
         ...
 
-    async def compress_layer(self, blob: Digest, claim: Claim, progress: Progress | None = None) -> Descriptor:
-        """Compress a layer with gzip and store it as a separate blob. The same layer always gives the same bytes."""
+    async def compress_layer(
+        self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
+    ) -> Descriptor:
+        """Store a layer with another codec as a separate blob. The same layer always gives the same bytes."""
         ...
 
     def save(self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()) -> AsyncIterator[bytes]:

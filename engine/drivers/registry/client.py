@@ -18,7 +18,7 @@ from engine.aggregates.values.descriptor import INDEXES, MANIFESTS, SCHEMA1, Des
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.manifest import MANIFEST_BYTES_MAX
 from engine.aggregates.values.reference import DEFAULT_DOMAIN, Reference
-from engine.drivers.ports.registry import Credentials, RemoteManifest, SearchResult, WebContent
+from engine.drivers.ports.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
 from engine.drivers.registry.auth import challenges
 from engine.drivers.registry.downloads import download
 from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable
@@ -134,8 +134,10 @@ class RegistryClient:
     ) -> tuple[SearchResult, ...]:
         return await search(self._door, domain, term, limit, credentials)
 
-    def download(self, url: str, headers: Mapping[str, str] | None = None) -> AbstractAsyncContextManager[WebContent]:
-        return download(self._door.transport, url, headers)
+    def download(
+        self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
+    ) -> AbstractAsyncContextManager[WebContent]:
+        return download(self._door.transport, url, headers, request)
 
     async def login(self, server: str, credentials: Credentials) -> str:
         host = server.rpartition("://")[2].partition("/")[0]

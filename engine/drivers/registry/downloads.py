@@ -11,7 +11,7 @@ from email.utils import parsedate_to_datetime
 
 import httpx
 
-from engine.drivers.ports.registry import WebContent
+from engine.drivers.ports.registry import GET, WebContent, WebRequest
 from engine.drivers.registry.errors import unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, Transport, bounded, url_of
 from engine.errors import Fault, PortError
@@ -21,7 +21,7 @@ _FAULTS = {400: Fault.INVALID, 401: Fault.UNAUTHORIZED, 403: Fault.FORBIDDEN, 40
 
 @asynccontextmanager
 async def download(
-    transport: Transport, url: str, headers: Mapping[str, str] | None = None
+    transport: Transport, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
 ) -> AsyncIterator[WebContent]:
     """See engine/drivers/ports/registry.py, Registry.download."""
     target = url_of(url)
@@ -30,13 +30,14 @@ async def download(
     if not target.host:
         raise PortError("download", f'Get "{url}": http: no Host in request URL')
     try:
-        async with transport.stream("GET", url, headers=headers or {}) as response:
+        async with transport.stream(request.method, url, headers=headers or {}, content=request.body) as response:
             if response.status_code >= 400:
                 raise await _refusal(response, url)
             yield WebContent(
                 size=int(response.headers.get("content-length", 0)),
                 chunks=_chunks(response, url),
                 modified_at_ns=_modified_at_ns(response),
+                etag=response.headers.get("etag", ""),
             )
     except httpx.TransportError as error:
         raise unreachable(error, url, "download") from error
@@ -60,5 +61,7 @@ async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes, N
 
 async def _refusal(response: httpx.Response, url: str) -> PortError:
     said = (await bounded(response, ERROR_BYTES_MAX)).decode(errors="replace").strip()
-    words = f"failed to GET {url} with status {response.status_code} {response.reason_phrase}: {said}"
+    words = (
+        f"failed to {response.request.method} {url} with status {response.status_code} {response.reason_phrase}: {said}"
+    )
     return PortError("download", words, fault=_FAULTS.get(response.status_code, Fault.SYSTEM))

@@ -16,7 +16,7 @@ import trio
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.reference import Reference
-from engine.drivers.ports.registry import Credentials, RemoteManifest, SearchResult, WebContent
+from engine.drivers.ports.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
 from engine.drivers.registry.policy import RegistryPolicy
 
 if TYPE_CHECKING:
@@ -91,8 +91,10 @@ class LateRegistry:
         return await (await self._loaded()).search(domain, term, limit, credentials)
 
     @asynccontextmanager
-    async def download(self, url: str, headers: Mapping[str, str] | None = None) -> AsyncIterator[WebContent]:
-        async with (await self._loaded()).download(url, headers) as content:
+    async def download(
+        self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
+    ) -> AsyncIterator[WebContent]:
+        async with (await self._loaded()).download(url, headers, request) as content:
             yield content
 
     async def login(self, server: str, credentials: Credentials) -> str:

@@ -12,12 +12,13 @@ import trio
 
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values.ids import ImageID
-from engine.build.dockerfile.interface import BuiltImage, Request
+from engine.build.dockerfile.interface import BuiltImage, Outcome, Request
 from engine.build.messages import Exporter
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
 from engine.planning.build_requests import ArchiveBuild
-from engine.reactors.build.inline_cache import load
+from engine.reactors.build.cache_transfers import CacheTransfers
+from engine.reactors.build.exporters import Product
 from engine.reactors.build.results import Build, Settings
 from engine.reactors.build.service import DOCKERFILE, Builds
 from engine.reactors.build.solver import Failed
@@ -29,7 +30,7 @@ Emit = Callable[[object], Awaitable[None]]
 
 async def build_archive(
     builds: Builds, wish: ArchiveBuild, context: AsyncIterator[bytes], emit: Emit, cause: Cause
-) -> ImageID:
+) -> None:
     """Raises Rejected or PortError before the first message for errors in the request or the Dockerfile."""
     settings = Settings(
         network=wish.network,
@@ -47,22 +48,22 @@ async def build_archive(
         imports = [
             Exporter(type="registry", attributes={"ref": name}) for name in wish.cache_from if builds.find_image(name)
         ]
-        await load(build, imports, builds.sources, builds.blobs, builds.clock)
+        await CacheTransfers(builds, build).load(imports)
         if not wish.remote:
             part = build.new_part(builds.new_id())
             await builds.trees.receive(part, context)
             build.contexts = {"context": (part,), "dockerfile": (part,)}
             await _check_dockerfile(builds, part, wish.options["filename"])
-        outcome = await builds.frontend.run(build, Request(options=wish.options, session="", platform=builds.host))
-        if len(outcome.images) != 1:
+        options = {**wish.options, "cmdline": ""}  # for the classic builder, `# syntax=` is a comment
+        outcome = await builds.frontend.run(build, Request(options=options, session="", platform=builds.host))
+        if not isinstance(outcome, Outcome) or len(outcome.images) != 1:
             raise Rejected(Reason.INVALID, "multi-platform builds need BuildKit")
         try:
             tree = await _solve(builds, build, outcome.images[0], wish, emit)
         except Failed as failed:
             raise _classic_error(failed) from failed
-        image_id = await builds.exporters.to_image(build, tree, outcome.images[0], wish.names)
+        image_id = await builds.exporters.to_image(build, Product(image=outcome.images[0], tree=tree), wish.names)
     await _tell_image(image_id, wish, emit)
-    return image_id
 
 
 async def _check_dockerfile(builds: Builds, part: str, name: str) -> None:

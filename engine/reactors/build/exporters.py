@@ -1,127 +1,155 @@
-"""Exports results of builds: as an image in the store.
+"""Makes images of the results of builds: the blobs of a tree's parts, a configuration, and layers in the store.
 
-Owns converting the parts of a tree to layers with blobs, and the configuration's list of them. The image, its names and
-the build's end are one transaction.
+The build holds all of it, so what no image uses in the end is discarded. A plain image, its names and the build's end
+are one transaction. image_outputs.py adds manifests and indexes.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
-import trio
+import msgspec
+from msgspec.structs import replace
 
-from engine.aggregates.build import ReportBuildFinished
-from engine.aggregates.image import ImageLayer
-from engine.aggregates.values.descriptor import DOCKER_CONFIG, descriptor_of
-from engine.aggregates.values.ids import ChainID, ImageID
-from engine.aggregates.values.layers import chain_id as chain_id_of
-from engine.aggregates.values.manifest import parse_image_config
+from engine.aggregates.build import ReportBuildFinished, Step
+from engine.aggregates.image import AddImage, ImageLayer
+from engine.aggregates.values.descriptor import DOCKER_CONFIG, Descriptor
+from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
+from engine.aggregates.values.layers import chain_id
+from engine.aggregates.values.manifest import ImageConfig, parse_image_config
 from engine.aggregates.values.reference import Reference
+from engine.build.cache_format import FIELD, CachedStep
 from engine.build.dockerfile.interface import BuiltImage
-from engine.drivers.ports.build_trees import BuildTrees, Tree
-from engine.drivers.ports.storage import BlobStore, LayerStore
-from engine.errors import PortError
+from engine.drivers.ports.build_trees import Part, Tree, is_layer
+from engine.drivers.ports.storage import ImportedLayer
+from engine.errors import Fault, PortError
 from engine.reactors.base import ReactorContext
-from engine.reactors.build.image_document import Made, with_layers
-from engine.reactors.build.inline_cache import FIELD, described
-from engine.reactors.build.results import Build
-from engine.reactors.images.holds import Hold
+from engine.reactors.build.image_document import NS, Made, with_layers
+from engine.reactors.build.results import Build, together
+from engine.reactors.build.stores import Content
+from engine.reactors.images.additions import Additions
 from engine.reactors.images.pull import add_image, check_config
-from engine.reactors.images.service import Images
+
+
+class Product(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a build for one platform. is_cache: its image lists the steps (`--cache-to type=inline`). latest_s:
+    later times of files are replaced by this one."""
+
+    image: BuiltImage
+    tree: Tree
+    is_cache: bool = False
+    latest_s: int | None = None
+
+
+class Packed(msgspec.Struct, frozen=True, kw_only=True):
+    """A product as blobs. layers: one for each part of its tree."""
+
+    product: Product
+    config: Descriptor
+    parsed: ImageConfig
+    layers: tuple[ImportedLayer, ...]
 
 
 class Exporters:
-    def __init__(
-        self, context: ReactorContext, trees: BuildTrees, layers: LayerStore, blobs: BlobStore, images: Images
-    ) -> None:
+    """All methods raise PortError or Rejected."""
+
+    def __init__(self, context: ReactorContext, content: Content, additions: Additions) -> None:
         self._context = context
-        self._trees = trees
-        self._layers = layers
-        self._blobs = blobs
-        self._images = images
+        self._trees = context.ports.build_trees
+        self._content = content
+        self._additions = additions
 
     async def to_image(
-        self, build: Build, tree: Tree, image: BuiltImage, names: Sequence[Reference], *, is_cache: bool = False
+        self, build: Build, product: Product, names: Sequence[Reference], *, is_last: bool = True
     ) -> ImageID:
-        """Create an image from a tree, with these names. is_cache: other engines can use the image as a build cache.
-        Raises PortError or Rejected, leaving nothing."""
-        showing = build.showing("exporting to image", self._context.clock)
-        async with self._images.arrivals.held() as hold, showing as shown:
+        """Add an image without a manifest, with these names. is_last: the build ends with it."""
+        async with build.showing("exporting to image", self._context.clock) as shown:
             with shown.part("exporting layers"):
-                layers, made = await self._layers_of(tree, hold)
-            fields = {FIELD: described(build, tree)} if is_cache else {}
-            body = with_layers(image.config, made, image.epoch_s, image.base_config, fields)
-            descriptor = descriptor_of(body, DOCKER_CONFIG)
-            with shown.part(f"writing image {descriptor.digest}"):
-                await hold.add((descriptor.digest,))
-                await self._blobs.ingest(_once(body), descriptor.digest)
-                parsed = parse_image_config(body)
-                check_config(parsed, len(layers))
-                now = self._context.clock.now_ns()
-                add = add_image(parsed, descriptor, layers, at=now, origin="build", manifest=None)
-                done = ReportBuildFinished(build_id=build.build_id, at=now, images=(add.image_id,))
-                await self._images.additions.add(add, cause=build.cause, names=names, also=(done,))
-            for name in names:
-                with shown.part(f"naming to {name}"):
-                    continue
+                add = await self.stacked(build, await self.packed(build, product))
+            with shown.part(f"writing image {add.image_id}"):
+                build.images.append(add.image_id)
+                done = ReportBuildFinished(build_id=build.build_id, at=add.at, images=tuple(build.images))
+                await self._additions.add(add, cause=build.cause, names=names, also=(done,) if is_last else ())
+            shown.done(f"naming to {name}" for name in names)
         return add.image_id
 
-    async def _layers_of(self, tree: Tree, hold: Hold) -> tuple[tuple[ImageLayer, ...], tuple[Made, ...]]:
-        """Return each part as a layer on top of the previous ones. An image's own layers are reused, unless the layers
-        below differ."""
-        await self._pack(tree, hold)
+    async def pack(self, build: Build, parts: Iterable[Part], latest_s: int | None = None) -> dict[Part, ImportedLayer]:
+        """Write the blobs of those parts that steps wrote."""
+        own = [part for part in dict.fromkeys(parts) if not is_layer(part)]
+        blobs = await together(lambda part: self._trees.pack(part, build.hold.add, latest_s), own)
+        return dict(zip(own, blobs, strict=True))
+
+    async def packed(self, build: Build, product: Product) -> Packed:
+        """Write the blobs of a product's image."""
+        image = product.image
+        own = await self.pack(build, product.tree, product.latest_s)
+        layers = tuple([own.get(part) or await self._known(build, ChainID(part)) for part in product.tree])
+        made = [self._made(part, layer.diff_id) for part, layer in zip(product.tree, layers, strict=True)]
+        steps = self.cached_steps(build, image.graph.vertices, own) if product.is_cache else ()
+        if image.epoch_s is not None:
+            steps = tuple(replace(step, made_at=min(step.made_at, image.epoch_s * NS) or 1) for step in steps)
+        body = with_layers(image.config, made, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})
+        parsed = parse_image_config(body)
+        config = await self._content.add(body, DOCKER_CONFIG, build.hold)
+        return Packed(product=product, config=config, parsed=parsed, layers=layers)
+
+    async def stacked(self, build: Build, packed: Packed) -> AddImage:
+        """Put each part into the layer store, on top of the previous ones. Return the command that adds the image."""
+        check_config(packed.parsed, len(packed.layers))
         layers: list[ImageLayer] = []
-        made: list[Made] = []
-        parent: ChainID | None = None
-        for part in tree:
-            if part.startswith("sha256:"):
-                layer = await self._known(ChainID(part), parent, hold)
-                made.append(Made(diff_id=layer.diff_id))
+        for part, one in zip(packed.product.tree, packed.layers, strict=True):
+            parent = layers[-1].chain_id if layers else None
+            own = chain_id(parent, one.diff_id)
+            if own in build.layers:
+                layers.append(build.layers[own])
+            elif is_layer(part) or packed.product.latest_s is not None:
+                layers.append(await self._content.unpack(one.blob, one.diff_id, parent, build.hold))
             else:
-                layer = await self._stored(part, parent, hold)
-                kept = self._context.views.steps.of_part(part)
-                made.append(
-                    Made(
-                        diff_id=layer.diff_id,
-                        created_at=kept.created_at if kept is not None else self._context.clock.now_ns(),
-                        name=kept.step.name if kept is not None else "",
-                    )
-                )
-            layers.append(layer)
-            parent = layer.chain_id
-        return tuple(layers), tuple(made)
+                await build.hold.add(layers=(own,))
+                stored = await self._trees.store(part, one, parent)
+                layers.append(ImageLayer(diff_id=one.diff_id, chain_id=own, blob=one.blob, size=stored.size))
+        now = self._context.clock.now_ns()
+        return add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build", manifest=None)
 
-    async def _pack(self, tree: Tree, hold: Hold) -> None:
-        """Write the blobs of all parts concurrently. Errors are ignored here, because storing the part fails again."""
+    def cached_steps(
+        self,
+        build: Build,
+        vertices: Iterable[Digest],
+        packed: Mapping[Part, ImportedLayer],
+        also: Collection[DiffID] = (),
+    ) -> tuple[CachedStep, ...]:
+        """Describe the steps among vertices for another engine, sorted by key. packed, also: the layers that go with
+        them, of parts and of imported caches."""
+        there = {layer.diff_id for layer in packed.values()}.union(also)
+        found: dict[str, CachedStep] = {}
+        for solved in filter(None, map(build.solved.get, vertices)):
+            step = solved.step
+            one = CachedStep(key=step.key, run=step.run, readings=solved.readings)
+            written = [[part for part in tree if part in step.parts] for tree in step.outputs]
+            imported = build.imported.get(step.key)
+            if any(written) and all(part in packed for parts in written for part in parts):
+                layers = tuple(tuple(packed[part].diff_id for part in parts) for parts in written)
+                one = replace(one, layers=layers, made_at=self._made_at(step))
+            elif not step.outputs and imported is not None and there.issuperset(imported.step.diff_ids):
+                one = imported.step
+            found[step.key] = one
+        return tuple(found[key] for key in sorted(found))
 
-        async def pack(part: str) -> None:
-            with suppress(PortError):
-                await self._trees.pack(part, hold.add)
+    def _made(self, part: Part, diff_id: DiffID) -> Made:
+        kept = self._context.views.steps.of_part(part)
+        if kept is None:
+            return Made(diff_id=diff_id, created_at=0 if is_layer(part) else self._context.clock.now_ns())
+        return Made(diff_id=diff_id, created_at=self._made_at(kept.step), name=kept.step.name)
 
-        async with trio.open_nursery() as nursery:
-            for part in tree:
-                if not part.startswith("sha256:"):
-                    nursery.start_soon(pack, part, name=f"pack {part[:12]}")
+    def _made_at(self, step: Step) -> int:
+        kept = self._context.views.steps.get(step.key)
+        return step.made_at or (kept.created_at if kept is not None else self._context.clock.now_ns())
 
-    async def _stored(self, part: str, parent: ChainID | None, hold: Hold) -> ImageLayer:
-        packed = await self._trees.pack(part, hold.add)
-        await hold.add(layers=(chain_id_of(parent, packed.diff_id),))
-        layer = await self._trees.store(part, packed, parent)
-        return ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=packed.blob, size=layer.size)
-
-    async def _known(self, chain_id: ChainID, parent: ChainID | None, hold: Hold) -> ImageLayer:
-        """Return the layer of an existing image, which the build holds."""
-        layer = next(
-            layer for image in self._context.views.images for layer in image.layers if layer.chain_id == chain_id
-        )
-        own = chain_id_of(parent, layer.diff_id)
-        await hold.add((layer.blob.digest,), (own,))
-        if own == chain_id:
-            return layer
-        moved = await self._layers.unpack(layer.blob.digest, layer.blob.media_type, layer.diff_id, parent)
-        return ImageLayer(diff_id=layer.diff_id, chain_id=moved.chain_id, blob=layer.blob, size=moved.size)
-
-
-async def _once(body: bytes) -> AsyncIterator[bytes]:
-    yield body
+    async def _known(self, build: Build, part: ChainID) -> ImportedLayer:
+        """Return a layer of one of the build's sources. A result from an earlier version may lie on any image."""
+        others = (layer for image in self._context.views.images for layer in image.layers if layer.chain_id == part)
+        layer = build.layers.get(part) or next(others, None)
+        if layer is None:
+            raise PortError("export", f"layer {part} is not there any more", fault=Fault.NOT_FOUND)
+        await build.hold.add((layer.blob.digest,))
+        return ImportedLayer(diff_id=layer.diff_id, blob=layer.blob)

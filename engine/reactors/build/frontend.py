@@ -7,15 +7,19 @@ thread, because it can take seconds from one question to the next.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import cast
+from functools import partial
+from typing import TypeVar, cast
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
 from engine.build.dockerfile.frontend import build as begin
 from engine.build.dockerfile.interface import (
+    Asking,
     ExternalFrontend,
+    ImageQuery,
     Outcome,
     Question,
     ReadFiles,
@@ -26,14 +30,19 @@ from engine.build.dockerfile.interface import (
     Unresolved,
     Warn,
 )
+from engine.build.dockerfile.steps import Output, Step, assemble, named
+from engine.build.graph import Graph
+from engine.build.messages import NS
+from engine.build.operations import Source
 from engine.clock import Clock
-from engine.drivers.ports.build_trees import BuildTrees
+from engine.drivers.ports.build_trees import BuildTrees, Tree
 from engine.errors import PortError
 from engine.reactors.build.progress import Warned
-from engine.reactors.build.results import Build
+from engine.reactors.build.results import Build, Pin, together
 from engine.reactors.build.solver import Failed, Solver
 from engine.reactors.build.sources import Sources
 
+T = TypeVar("T")
 _AT_ONCE_BYTES_MAX = 8 << 10
 _running = trio.CapacityLimiter(1)
 
@@ -45,60 +54,67 @@ class Frontend:
         self._sources = sources
         self._trees = trees
 
-    async def run(self, build: Build, request: Request) -> Outcome:
+    async def run(self, build: Build, request: Request) -> Outcome | ExternalFrontend:
         """Return a Dockerfile's graphs and configurations. Raises DockerfileError, Rejected, PortError or Failed."""
-        frontend = begin(request)
+        return await self.answer(build, begin(request))
+
+    async def answer(self, build: Build, frontend: Asking[T]) -> T:
+        """Answer all questions of a computation, and return its result."""
         reply: object = None
         failure: Exception | None = None
         is_long = False
 
-        def proceed() -> Question | Outcome | ExternalFrontend:
+        def proceed() -> Question | StopIteration:
             try:
                 return frontend.send(reply) if failure is None else frontend.throw(failure)
             except StopIteration as ended:
-                return cast(Outcome | ExternalFrontend, ended.value)
+                return ended
 
         while True:
             outcome = await trio.to_thread.run_sync(proceed, limiter=_running) if is_long else proceed()
-            if isinstance(outcome, Outcome | ExternalFrontend):
-                break
+            if isinstance(outcome, StopIteration):
+                return cast(T, outcome.value)
             try:
                 reply, failure = await self._answer(build, outcome), None
             except (Rejected, PortError) as error:
                 failure = error if isinstance(error, Rejected) else Rejected(Reason.SYSTEM, error.message)
             if isinstance(outcome, ReadFiles) and isinstance(reply, Mapping):
                 is_long = is_long or sum(map(len, reply.values())) > _AT_ONCE_BYTES_MAX
-        if isinstance(outcome, ExternalFrontend):
-            raise Rejected(Reason.NOT_IMPLEMENTED, f"the frontend {outcome.image} is not supported by this engine")
-        return outcome
 
     async def _answer(self, build: Build, question: Question) -> object:
         match question:
             case ReadFiles():
-                try:
-                    tree = await self._solver.solve(build, question.graph)
-                except Failed as failed:
-                    raise failed.error from failed
+                tree = await self._solve(build, question.graph)
                 return await self._trees.read(tree, question.paths, length=question.length)
             case ResolveImages():
-                return await self._resolve(build, question)
+                return await together(partial(self.resolve, build), question.images)
             case ReadTime():
-                return None
+                return (await self.pin(build, question.source, question.name)).changed_at // NS or None
             case Warn():
                 for warning in question.warnings:
                     build.progress.show(Warned(vertex=Digest(question.vertex), warning=warning))
         return None
 
-    async def _resolve(self, build: Build, question: ResolveImages) -> tuple[ResolvedImage | Unresolved, ...]:
-        """Resolve the images concurrently. Return them in the requested order."""
-        found: dict[int, ResolvedImage | Unresolved] = {}
+    async def resolve(self, build: Build, query: ImageQuery) -> ResolvedImage | Unresolved:
+        try:
+            async with build.showing(query.name, self._clock) as shown:
+                return await self._sources.resolve(query, build, shown)
+        except (Rejected, PortError) as error:
+            return Unresolved(message=error.message)
 
-        async def one(number: int) -> None:
-            query = question.images[number]
-            async with build.showing(query.name, self._clock):
-                found[number] = await self._sources.resolve(query, build)
+    async def pin(self, build: Build, source: Source, name: str) -> Pin:
+        """Fetch a source, and return what it is. An archive without `Last-Modified` has the time of its newest file.
+        name: for the progress. Raises Rejected or PortError."""
+        graph = assemble(Output(Step(operation=source, metadata=named(name))))
+        tree = await self._solve(build, graph)
+        pin = build.pins[next(iter(graph.vertices))]
+        is_download = isinstance(fetched := pin.vertex.operation, Source) and fetched.identifier.startswith("http")
+        if is_download and not pin.changed_at:
+            return replace(pin, changed_at=min(max(await self._trees.archive_time(tree[0]), 0), self._clock.now_ns()))
+        return pin
 
-        async with trio.open_nursery() as nursery:
-            for number in range(len(question.images)):
-                nursery.start_soon(one, number)
-        return tuple(found[number] for number in range(len(question.images)))
+    async def _solve(self, build: Build, graph: Graph) -> Tree:
+        try:
+            return await self._solver.solve(build, graph)
+        except Failed as failed:
+            raise failed.error from failed

@@ -1,5 +1,6 @@
 """BuildKit's calls about past builds: `docker buildx history`, and queries of clients after their build.
 
+The log has the records. Progress and provenance are in memory, because the output of steps may show secrets.
 Source: moby/buildkit solver/llbsolver/history.go.
 """
 
@@ -8,25 +9,68 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
+import msgspec
+
 from engine.aggregates.build_cache import ForgetBuilds
 from engine.aggregates.decider import Cause
 from engine.build import messages as m
+from engine.build.graph import digest_of
 from engine.build.wire import encode
 from engine.http2 import grpc
 from engine.http2.grpc import Call, Method, Status
-from engine.projections.builds import PastBuild
+from engine.projections.builds import KEPT, PastBuild
 from engine.reactors.base import ReactorContext
+from engine.reactors.build.progress import Progress
 from engine.reactors.build.requests import read_request
 
 _STARTED, _COMPLETE = range(2)
 _ENDS = ("build.finished", "build.failed", "build.cancelled")
 _CANCELLED, _FAILED = 1, 2
 """Codes of gRPC."""
+DETAILS_BYTES_MAX = 16 << 20
+
+
+class Details(msgspec.Struct, frozen=True, kw_only=True):
+    """Of a build that has ended. response: of its exporters. provenances: SLSA 0.2, by platform or ""."""
+
+    progress: Progress
+    response: Mapping[str, str]
+    provenances: Mapping[str, bytes]
 
 
 class History:
     def __init__(self, context: ReactorContext) -> None:
         self._context = context
+        self.details: dict[str, Details] = {}
+        """By reference, oldest first."""
+
+    def keep(self, reference: str, details: Details) -> None:
+        """Keep the details of a build, and forget the oldest if they take too much memory."""
+        while (
+            len(self.details) > 2 * KEPT or sum(one.progress.size for one in self.details.values()) > DETAILS_BYTES_MAX
+        ):
+            del self.details[next(iter(self.details))]
+        self.details[reference] = details
+
+    def find(self, reference: str) -> PastBuild | None:
+        return next((build for build in self._context.views.builds.all() if build.reference == reference), None)
+
+    async def describe_blob(self, call: Call) -> bytes:
+        digest = (await read_request(call, m.ContentRequest)).digest
+        return encode(m.ContentInfo(info=m.ContentSize(digest=digest, size=len(self._blob(digest)))))
+
+    async def read_blob(self, call: Call) -> bytes:
+        asked = await read_request(call, m.ContentRequest)
+        return encode(
+            m.ContentChunk(offset=asked.offset, data=self._blob(asked.digest)[asked.offset :][: asked.size or None])
+        )
+
+    def _blob(self, digest: str) -> bytes:
+        for details in reversed(self.details.values()):
+            for body in details.provenances.values():
+                if digest_of(body) == digest:
+                    return body
+        raise Status(grpc.NOT_FOUND, f"content digest {digest}: not found")
 
     def methods(self, cause: Cause) -> Mapping[str, Method]:
         return {"ListenBuildHistory": self._listen, "UpdateBuildHistory": partial(self._update, cause)}
@@ -40,13 +84,13 @@ class History:
         if asked.active_only:
             known = [build for build in known if not build.ended_at]
         for past in known[-asked.limit :] if asked.limit > 0 else known:
-            await call.send(_event(past))
+            await call.send(_event(past, self.details.get(past.reference)))
         if asked.early_exit or (asked.ref and known and all(build.ended_at for build in known)):
             return
         async for recorded in self._context.pump.subscribe(position, "build.started", *_ENDS):
             build = self._context.views.builds.get(recorded.key)
             if build is not None and asked.ref in ("", build.reference):
-                await call.send(_event(build))
+                await call.send(_event(build, self.details.get(build.reference)))
                 if asked.ref and build.ended_at:
                     return
 
@@ -55,15 +99,26 @@ class History:
         if asked.pinned:
             raise Status(grpc.UNIMPLEMENTED, "pinning builds in the history is not supported")
         if asked.delete:
-            known = [build for build in self._context.views.builds.all() if build.reference == asked.ref]
-            if not known:
+            if self.find(asked.ref) is None:
                 raise Status(grpc.NOT_FOUND, f"no such build record: {asked.ref}")
+            self.details.pop(asked.ref, None)
             forget = ForgetBuilds(at=self._context.clock.now_ns(), references=(asked.ref,))
             await self._context.application.execute(forget, cause=cause)
         return b""
 
 
-def _event(build: PastBuild) -> bytes:
+def _result(provenance: bytes) -> m.HistoryResult:
+    attestation = m.Descriptor(
+        media_type="application/vnd.in-toto+json",
+        digest=digest_of(provenance),
+        size=len(provenance),
+        annotations={"in-toto.io/predicate-type": "https://slsa.dev/provenance/v0.2"},
+    )
+    return m.HistoryResult(attestations=(attestation,))
+
+
+def _event(build: PastBuild, details: Details | None) -> bytes:
+    results = {platform: _result(body) for platform, body in details.provenances.items()} if details else {}
     error = None
     if build.error:
         error = m.Failure(code=_CANCELLED if build.is_cancelled else _FAILED, message=build.error)
@@ -77,5 +132,8 @@ def _event(build: PastBuild) -> bytes:
         cached_steps=build.found,
         total_steps=build.steps,
         completed_steps=build.steps,
+        response=details.response if details else {},
+        result=results.pop("", None),
+        results=results,
     )
     return encode(m.HistoryEvent(type=_COMPLETE if build.ended_at else _STARTED, record=record))

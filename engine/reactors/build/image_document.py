@@ -12,8 +12,10 @@ from typing import Any
 
 import msgspec
 
+from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import DiffID
 from engine.aggregates.values.rfc3339 import fixed_time_of
+from engine.build.cache_format import FIELD
 
 COMMENT = "buildkit.exporter.image.v0"
 NS = 1_000_000_000
@@ -27,6 +29,13 @@ class Made(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
 
 
+class _Dated(msgspec.Struct):
+    """The fields that this module reads."""
+
+    created: str | None = None
+    history: list[_Dated] | None = None
+
+
 def with_layers(
     config: bytes,
     layers: Sequence[Made],
@@ -35,8 +44,9 @@ def with_layers(
     fields: Mapping[str, object] | None = None,
 ) -> bytes:
     """Return the configuration blob. epoch_s: SOURCE_DATE_EPOCH, the maximum of all times of this build. fields:
-    additional top-level fields."""
-    document: dict[str, Any] = msgspec.json.decode(config)
+    additional top-level fields. Raises Rejected(INVALID) for a frontend's malformed configuration."""
+    document: dict[str, Any] = _decoded(config)
+    document.pop(FIELD, None)  # of the base image
     document |= fields or {}
     history = _history(document.get("history") or [], layers)
     if epoch_s is not None:
@@ -49,6 +59,14 @@ def with_layers(
     elif epoch_s is not None:
         document["created"] = min(document["created"], fixed_time_of(epoch_s * NS))
     return msgspec.json.encode(document)
+
+
+def _decoded(config: bytes) -> dict[str, Any]:
+    try:
+        msgspec.json.decode(config, type=_Dated)
+        return dict(msgspec.json.decode(config))
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"invalid image configuration: {error}") from error
 
 
 def _history(given: Sequence[dict[str, Any]], layers: Sequence[Made]) -> list[dict[str, Any]]:
@@ -80,7 +98,7 @@ def _fill_times(history: Sequence[dict[str, Any]]) -> None:
 
 
 def _base_history(base_config: bytes) -> Sequence[Any]:
-    return msgspec.json.decode(base_config).get("history") or [] if base_config else []
+    return _decoded(base_config).get("history") or [] if base_config else []
 
 
 def _limit(history: Sequence[dict[str, Any]], base: Sequence[Any], epoch_s: int) -> None:

@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.decider import Command, Reason, Rejected
+from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.network import AllocateEndpoint, NetworkState, ReleaseEndpoint
 from engine.aggregates.values import etc_files
 from engine.aggregates.values.config import ContainerConfig, HostConfig
@@ -28,6 +28,7 @@ from engine.aggregates.values.subnet import DEFAULT_NETWORK
 from engine.drivers.ports.network import Join
 from engine.drivers.ports.runtime import Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.errors import PortError
+from engine.http2.connection import ByteStream
 from engine.oci import spec as oci
 from engine.reactors.attached_output import run_attached
 from engine.reactors.base import ReactorContext
@@ -39,8 +40,10 @@ HOST, NONE = "host", "none"
 HOSTNAME = "buildkitsandbox"
 DEFAULTS = ("PATH=", "HOME=")
 """The default variables of a step; a container also has HOSTNAME."""
-_FRAME_HEAD_BYTES = 8
+_FRAME_HEAD_BYTES, _READ_BYTES = 8, 1 << 16
+_STDOUT = 1
 
+Later = Callable[[str, Callable[[], Awaitable[object]]], None]
 OnOutput = Callable[[int, bytes], None]
 """Receives output: 1 for stdout, 2 for stderr, and the bytes."""
 
@@ -48,7 +51,7 @@ OnOutput = Callable[[int, bytes], None]
 class Run(msgspec.Struct, frozen=True, kw_only=True):
     """step_id: of the part that it writes. network: `host`, `none`, `container:ID` or a network's name. env: complete,
     with secrets. mounts: entries of an OCI spec, in the order of creation. host: limits and other settings of the
-    process."""
+    process. talk: gets its stdin and stdout; only stderr is its output then."""
 
     step_id: str
     args: tuple[str, ...]
@@ -61,13 +64,14 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     mounts: tuple[Mapping[str, Any], ...] = ()
     extra_hosts: tuple[str, ...] = ()
     host: HostConfig = HostConfig()
+    talk: Callable[[ByteStream], Awaitable[None]] | None = None
 
 
 class StepProcesses:
     """`ended` must be called with the exits of processes that belong to no container. later: repeats failed work until
     it succeeds; takes a key and the work."""
 
-    def __init__(self, context: ReactorContext, later: Callable[[str, Callable[[], Awaitable[object]]], None]) -> None:
+    def __init__(self, context: ReactorContext, later: Later) -> None:
         self._context = context
         self._later = later
         self._ports = context.ports
@@ -122,7 +126,7 @@ class StepProcesses:
                     run=1,
                     spec=spec,
                     rootfs=run.rootfs,
-                    stdio=Stdio(),
+                    stdio=Stdio(open_stdin=run.talk is not None, stdin_once=run.talk is not None),
                     log=LogSpec(driver="none"),
                     netns_fd=netns_fd,
                 )
@@ -130,7 +134,8 @@ class StepProcesses:
                     self._ports.streams,
                     launch.container_id,
                     partial(self._to_its_end, launch),
-                    partial(_read_frames, on_output=on_output),
+                    partial(self._listen, run, on_output),
+                    stdin=run.talk is not None,
                     multiplexed=True,
                     drain_s=DRAIN_S,
                 )
@@ -140,6 +145,34 @@ class StepProcesses:
             with trio.CancelScope(shield=True):
                 discard = partial(self._ports.folders.discard, ContainerID(run.step_id))
                 await self._surely(f"folder {run.step_id}", discard)
+
+    async def run_alone(self, run: Run, on_output: OnOutput, cause: Cause) -> Exit:
+        """Like `run`, for a process that is no step: its address is allocated and released here."""
+        execute, gives_back = self._context.application.execute, self.gives_back(run.step_id, run.network)
+        try:
+            await execute(*self.needs(run.step_id, run.network), cause=cause)
+            return await self.run(run, on_output)
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._surely(f"address {run.step_id}", partial(execute, *gives_back, cause=cause))
+
+    def host_gateway(self) -> tuple[str, ...]:
+        """Return the addresses for which `host-gateway` stands."""
+        bridge = self._context.views.networks.named(DEFAULT_NETWORK)
+        pools = bridge.settings.pools[:1] if bridge is not None else ()
+        return self._config.host_gateway_ips or tuple(pool.gateway for pool in pools)
+
+    async def _listen(self, run: Run, on_output: OnOutput, sock: trio.socket.SocketType) -> None:
+        pipes = _Pipes(trio.SocketStream(sock), on_output)
+        if run.talk is not None:
+            await run.talk(pipes)
+            with trio.move_on_after(DRAIN_S):
+                await self._waiting[run.step_id].wait()
+            if run.step_id not in self._exits:  # it has broken the protocol, and would wait for ever
+                with contextlib.suppress(PortError):
+                    await self._ports.runtime.signal(run.step_id, SIGKILL)
+        while data := await pipes.receive_some(_READ_BYTES):
+            on_output(_STDOUT, data)
 
     async def _surely(self, key: str, work: Callable[[], Awaitable[object]]) -> None:
         """Run the work now, and repeat it later if it fails. Otherwise only the engine's next start would do it."""
@@ -220,8 +253,6 @@ class StepProcesses:
         return spec
 
     def _etc(self, run: Run, endpoints: tuple[Endpoint, ...]) -> dict[str, str]:
-        bridge = self._context.views.networks.named(DEFAULT_NETWORK)
-        gateway = [bridge.settings.pools[0].gateway] if bridge is not None and bridge.settings.pools else []
         conf = etc_files.override(
             etc_files.parse_resolv_conf(self._host_profile.resolv_conf),
             dns=self._config.dns,
@@ -239,7 +270,7 @@ class StepProcesses:
         return {
             "hostname": etc_files.hostname(hostname),
             "hosts": etc_files.hosts(
-                hostname=hostname, addresses=addresses, extra_hosts=run.extra_hosts, host_gateway=gateway
+                hostname=hostname, addresses=addresses, extra_hosts=run.extra_hosts, host_gateway=self.host_gateway()
             ),
             "resolv.conf": rendered.text,
         }
@@ -273,14 +304,30 @@ def _has_resolver(network: NetworkState | None) -> bool:
     return network is not None and network.settings.name != DEFAULT_NETWORK
 
 
-async def _read_frames(stream: trio.socket.SocketType, on_output: OnOutput) -> None:
-    """Read Docker's multiplexed stream to its end."""
-    buffer = bytearray()
-    while data := await stream.recv(1 << 16):
-        buffer += data
-        while len(buffer) >= _FRAME_HEAD_BYTES:
+class _Pipes:
+    """Stdin and stdout of a process as a ByteStream, over Docker's multiplexed stream. on_output: gets stderr."""
+
+    def __init__(self, stream: trio.SocketStream, on_output: OnOutput) -> None:
+        self._stream = stream
+        self._on_output = on_output
+        self._buffer = bytearray()
+
+    async def send_all(self, data: bytes) -> None:
+        await self._stream.send_all(data)
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        buffer = self._buffer
+        while True:
             end = _FRAME_HEAD_BYTES + int.from_bytes(buffer[4:_FRAME_HEAD_BYTES], "big")
-            if len(buffer) < end:
-                break
-            on_output(buffer[0], bytes(buffer[_FRAME_HEAD_BYTES:end]))
-            del buffer[:end]
+            if len(buffer) >= end:
+                stream, data = buffer[0], bytes(buffer[_FRAME_HEAD_BYTES:end])
+                del buffer[:end]
+                if stream == _STDOUT and data:
+                    return data
+                self._on_output(stream, data)
+                continue
+            with contextlib.suppress(trio.BrokenResourceError):  # the process has ended without reading its input
+                if more := await self._stream.receive_some(max_bytes):
+                    buffer += more
+                    continue
+            return b""

@@ -15,6 +15,10 @@ from engine.aggregates.values.ids import Digest
 from engine.build.dockerfile.interface import LintWarning
 
 OUTPUT_BYTES_MAX = 2 << 20
+BYTES_MAX = 128 << 20
+"""Of one build. After that only its vertices are shown."""
+BATCH_MAX = 100
+_ITEM_BYTES = 200
 CLIPPED = b"\n[output clipped, log limit 2MiB reached]\n"
 
 
@@ -39,6 +43,11 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
     stream: int
     data: bytes
     at: int
+
+    @property
+    def weight(self) -> int:
+        """What it counts towards the limit: a single byte takes more memory than that."""
+        return max(len(self.data), 32)
 
 
 class Transferred(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,15 +79,23 @@ class Progress:
         self._written: dict[Digest, int] = {}
         self._more = trio.Event()
         self.ended = False
+        self.size = 0
+        """Bytes of memory, roughly."""
 
     def show(self, item: Item) -> None:
         if isinstance(item, Output):
             before = self._written.get(item.vertex, 0)
             if before > OUTPUT_BYTES_MAX:
                 return
-            self._written[item.vertex] = after = before + len(item.data)
+            self._written[item.vertex] = after = before + item.weight
             if after > OUTPUT_BYTES_MAX:
                 item = msgspec.structs.replace(item, data=item.data[: OUTPUT_BYTES_MAX - before] + CLIPPED)
+        size = _ITEM_BYTES + (len(item.data) if isinstance(item, Output) else 0)
+        if isinstance(item, Warned):
+            size += len(repr(item))
+        if self.size + size > BYTES_MAX and not isinstance(item, VertexShown):
+            return
+        self.size += size
         self._items.append(item)
         self._wake()
 
@@ -90,7 +107,7 @@ class Progress:
         """Yield everything from the beginning, in batches, until the end."""
         position = 0
         while True:
-            batch, more = tuple(self._items[position:]), self._more
+            batch, more = tuple(self._items[position : position + BATCH_MAX]), self._more
             position += len(batch)
             if batch:
                 yield batch

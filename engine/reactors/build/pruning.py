@@ -15,15 +15,13 @@ import trio
 from engine.aggregates.build_cache import DiscardResults
 from engine.aggregates.decider import Cause
 from engine.config.builder import BuilderConfig
-from engine.drivers.ports.build_trees import BuildTrees
+from engine.drivers.ports.build_trees import BuildTrees, is_layer
 from engine.planning.cache_policy import CACHE_MOUNT, LOCAL, Prune, Record, chosen, policy_of, without
 from engine.projections.steps import KeptStep
 from engine.reactors.base import ReactorContext
-from engine.reactors.build.sessions import Sessions
-from engine.reactors.tasks import log_failure
+from engine.reactors.build.kept_sources import KeptSources
 
 log = logging.getLogger("ishmael.build")
-CLEAN_EVERY_S = 600.0
 ID_LENGTH = 25
 """The length of ids for clients, as in BuildKit."""
 CLEANING = Cause(actor="reactor:build", correlation="clean-up")
@@ -36,13 +34,13 @@ class BuildCache:
         self,
         context: ReactorContext,
         trees: BuildTrees,
-        sessions: Sessions,
+        sources: KeptSources,
         in_use: InUse,
         config: BuilderConfig,
     ) -> None:
         self._context = context
         self._trees = trees
-        self._sessions = sessions
+        self._sources = sources
         self._in_use = in_use
         self._config = config
         self._sizes: dict[str, int] = {}
@@ -53,7 +51,7 @@ class BuildCache:
         """Return all records: steps, then contexts, then cache mounts, each oldest first."""
         steps, used = self._context.views.steps, frozenset(self._in_use())
         kept = [one for one in steps.all() if one.step.parts]
-        contexts = self._sessions.kept
+        contexts = self._sources.used_at.keys()
         await self._measure({part for one in kept for part in one.step.parts} | contexts)
         found = [self._of_step(one, used, shared=steps.is_in_an_image(one.step.key)) for one in kept]
         found += [
@@ -61,7 +59,7 @@ class BuildCache:
                 id=part[:ID_LENGTH], kind=LOCAL, description="build context", size=self._sizes.get(part, 0),
                 used_at=used_at, created_at=used_at, in_use=part in used,
             )
-            for part, used_at in self._sessions.kept_since.items()
+            for part, used_at in self._sources.used_at.items()
         ]  # fmt: skip
         found += [
             Record(
@@ -110,12 +108,6 @@ class BuildCache:
                 records = tuple(without(records, gone))
             await self.sweep()
 
-    async def run(self) -> None:
-        """Clean up every ten minutes, until cancelled."""
-        while True:
-            await trio.sleep(CLEAN_EVERY_S)
-            await log_failure(self.clean_up, "the cache of builds was not cleaned up")
-
     async def _discard(self, gone: Iterable[Record], why: str, cause: Cause) -> None:
         ids = {record.id for record in gone}
         if not ids:
@@ -128,7 +120,7 @@ class BuildCache:
         for mount in await self._trees.cache_mounts():
             if mount.id[:ID_LENGTH] in ids:
                 await self._trees.discard_cache(mount.name)
-        await self._sessions.forget(part for part in self._sessions.kept if part[:ID_LENGTH] in ids)
+        await self._sources.forget(part for part in self._sources.used_at if part[:ID_LENGTH] in ids)
         await self.sweep()
 
     async def sweep(self) -> None:
@@ -143,7 +135,7 @@ class BuildCache:
             await self._context.application.execute(discard, cause=CLEANING)
         kept = [one.step for one in self._context.views.steps.all()]
         wanted = {part for step in kept for tree in (step.parts, *step.outputs) for part in tree}
-        wanted |= self._sessions.kept | set(self._in_use())
+        wanted |= self._sources.used_at.keys() | set(self._in_use())
         for part in there:
             if part not in wanted:
                 await self._trees.discard(part)
@@ -151,15 +143,10 @@ class BuildCache:
     def _outdated(self) -> tuple[str, ...]:
         """Return results that depend on a replaced one: no build can request their keys again."""
         kept = [one.step for one in self._context.views.steps.all() if one.step.parts]
-        known = {part for step in kept for part in step.parts} | self._sessions.kept
+        known = {part for step in kept for part in step.parts} | self._sources.used_at.keys()
         return tuple(
             part
             for step in kept
             if any(below not in known and not is_layer(below) for tree in step.outputs for below in tree)
             for part in step.parts
         )
-
-
-def is_layer(part: str) -> bool:
-    """Whether a part of a tree belongs to an image, and not to the step that wrote it."""
-    return part.startswith("sha256:")

@@ -1,8 +1,8 @@
 """Remote sources of builds: files behind URLs, git repositories, and archives that a client uploads (`docker build - <
 context.tar`).
 
-Owns the attributes of such sources. The keys of steps depend on the contents, so a source is fetched for each build,
-and steps use the cache if it has not changed. Its part is discarded after the build. Source: moby/buildkit
+Owns the attributes of such sources. The keys of steps depend on the contents, so each build asks the server. A
+download is kept, and used again if its ETag or `--checksum` is the same. Source: moby/buildkit
 source/http/source.go, source/git/source.go, session/upload.
 """
 
@@ -10,20 +10,22 @@ from __future__ import annotations
 
 import base64
 from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from urllib.parse import unquote, urlsplit
 
 import trio
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.build.graph import Vertex
+from engine.build.graph import Vertex, digest_of
+from engine.build.messages import NS
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.drivers.ports.build_trees import BuildTrees, NewFile
-from engine.drivers.ports.registry import Registry
+from engine.drivers.ports.registry import Registry, WebContent, WebRequest
 from engine.drivers.ports.repositories import Checkout, Repositories, Repository
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
-from engine.reactors.build.results import Build, Result
+from engine.reactors.build.kept_sources import KeptSource
+from engine.reactors.build.results import Build, Pin, Result
 from engine.reactors.build.sessions import Sessions
 
 UPLOADS = "buildkit-session"
@@ -49,34 +51,47 @@ class RemoteSources:
         """Return a tree with one file. Raises PortError, also if the content does not match `--checksum`."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        attributes = source.attributes
-        part = build.new_part(self._entropy.hex_id())
-        async with self._opened(build, source.identifier, attributes) as (chunks, modified_at_ns):
-            file = NewFile(
-                name=_file_name(attributes.get("http.filename") or urlsplit(source.identifier).path),
-                mode=_number(attributes, "http.perm") or _DEFAULT_MODE,
-                uid=_number(attributes, "http.uid"),
-                gid=_number(attributes, "http.gid"),
-                mtime_ns=modified_at_ns,
-            )
-            digest = await self._trees.save(part, file, chunks)
-        expected = attributes.get("http.checksum", "")
-        if expected and digest != expected:
-            words = f"digest mismatch for {source.identifier}: {digest} (expected: {expected})"
-            raise PortError("download", words, fault=Fault.INVALID)
-        return Result(outputs=((part,),))
-
-    @asynccontextmanager
-    async def _opened(
-        self, build: Build, url: str, attributes: Mapping[str, str]
-    ) -> AsyncIterator[tuple[AsyncIterator[bytes], int]]:
-        """Yield (the content, the time of its last change)."""
+        url, attributes = source.identifier, source.attributes
         if urlsplit(url).hostname == UPLOADS:
             async with aclosing(self._sessions.uploaded(build, urlsplit(url).path)) as chunks:
-                yield chunks, 0
-            return
-        async with self._registry.download(url, await self._headers(build, url, attributes)) as content:
-            yield content.chunks, content.modified_at_ns
+                file = await self._save(build, source, WebContent(size=0, chunks=chunks))
+        else:
+            file = await self._download(build, source, await self._headers(build, url, attributes))
+        expected = attributes.get("http.checksum", "")
+        if expected and file.digest != expected:
+            words = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
+            raise PortError("download", words, fault=Fault.INVALID)
+        build.pins[vertex.digest] = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at)
+        return Result(outputs=((file.part,),))
+
+    async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> KeptSource:
+        key = digest_of(repr((source, headers)).encode())
+        last = self._sessions.kept.take(build, key)
+        if last is not None and last.digest == source.attributes.get("http.checksum"):
+            return last
+        if last is not None and last.etag:
+            with suppress(PortError):  # not every server knows HEAD
+                async with self._registry.download(source.identifier, headers, WebRequest("HEAD")) as head:
+                    if head.etag == last.etag:
+                        return last
+        async with self._registry.download(source.identifier, headers) as content:
+            file = await self._save(build, source, content)
+        if file.etag or file.digest == source.attributes.get("http.checksum"):
+            build.temporary.remove(file.part)
+            self._sessions.kept.keep(build, key, file)
+        return file
+
+    async def _save(self, build: Build, source: Source, content: WebContent) -> KeptSource:
+        attributes, part = source.attributes, build.new_part(self._entropy.hex_id())
+        file = NewFile(
+            name=_file_name(attributes.get("http.filename") or urlsplit(source.identifier).path),
+            mode=_number(attributes, "http.perm") or _DEFAULT_MODE,
+            uid=_number(attributes, "http.uid"),
+            gid=_number(attributes, "http.gid"),
+            mtime_ns=content.modified_at_ns,
+        )
+        digest = await self._trees.save(part, file, content.chunks)
+        return KeptSource(part=part, etag=content.etag, digest=digest, changed_at=content.modified_at_ns)
 
     async def _headers(self, build: Build, url: str, attributes: Mapping[str, str]) -> dict[str, str]:
         """Return the headers in the source's attributes, and the client's secret for the server."""
@@ -115,7 +130,11 @@ class RemoteSources:
         async with self._agent(build, attributes.get("git.mountsshsock", ""), part) as agent:
             repository = Repository(url=url, authorization=authorization, agent=agent)
             async with self._trees.filling(part) as directory:
-                await self._repositories.check_out(repository, wanted, directory)
+                commit = await self._repositories.check_out(repository, wanted, directory)
+        digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
+        build.pins[vertex.digest] = Pin(
+            vertex=vertex, digest=digest, changed_at=commit.time_s * NS, commit=commit.text.encode()
+        )
         return await self._folder(build, part, folder) if folder.strip("/") else Result(outputs=((part,),))
 
     async def _folder(self, build: Build, part: str, folder: str) -> Result:

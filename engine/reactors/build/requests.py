@@ -32,17 +32,18 @@ async def read_request(call: Call, kind: type[M]) -> M:
     call.messages.bytes_max = grpc.MESSAGE_BYTES_MAX if kind in _WITH_A_GRAPH else REQUEST_BYTES_MAX
     body = await call.messages.one()
     try:
-        return await _decoded(body, lambda: decode(body, kind))
+        return await decoded(body, lambda: decode(body, kind))
     except ValueError as error:
         raise Status(grpc.INVALID, f"malformed request: {error}") from error
 
 
 async def read_graph(definition: bytes) -> Graph:
     """Raises Rejected(INVALID)."""
-    return await _decoded(definition, lambda: from_definition(definition))
+    return await decoded(definition, lambda: from_definition(definition))
 
 
-async def _decoded(body: bytes, decoder: Callable[[], T]) -> T:
+async def decoded(body: bytes, decoder: Callable[[], T]) -> T:
+    """Run the decoder of a body, in a thread if the body is large."""
     if len(body) <= _AT_ONCE_BYTES_MAX:
         return decoder()
     return await trio.to_thread.run_sync(decoder, limiter=_decoding)

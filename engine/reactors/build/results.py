@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Generic, TypeVar
 
@@ -11,27 +11,82 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.build import ChangedFiles, Step
-from engine.aggregates.decider import Cause, Rejected
-from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.decider import Cause, Reason, Rejected
+from engine.aggregates.image import ImageLayer
+from engine.aggregates.values.descriptor import Descriptor
+from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.platform import Platform as ImagePlatform
-from engine.build.graph import digest_of
+from engine.build.cache_format import CachedStep
+from engine.build.graph import Vertex, digest_of
 from engine.build.keys import Key
+from engine.build.messages import PolicyRule
 from engine.build.operations import Platform
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
 from engine.errors import PortError
-from engine.reactors.build.progress import Progress, Transferred, VertexShown
+from engine.reactors.build.progress import Output, Progress, Transferred, VertexShown
 from engine.reactors.images.holds import Hold
+from engine.reactors.images.transfers import first_failure
+
+T = TypeVar("T")
+U = TypeVar("U")
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """outputs: a tree for each. key: of the step; "" if the contents themselves are used in the keys of other steps (a
-    build context). run: see `Step`."""
+    build context). run: see `Step`. deferred: instead of outputs, for a step that is known from an imported cache."""
 
     outputs: tuple[Tree, ...]
     key: Key = Key("")
     run: str = ""
+    deferred: Deferred | None = None
+
+    async def tree(self, output: int) -> Tree:
+        """Return an output, whose files then exist. Raises Rejected(INVALID), and Failed for a deferred step."""
+        outputs = (await self.deferred.get() if self.deferred else self).outputs
+        if not 0 <= output < len(outputs):
+            raise Rejected(Reason.INVALID, f"invalid output index {output}")
+        return outputs[output]
+
+
+class Deferred:
+    """The files of a step, which are made when they are first needed."""
+
+    def __init__(self, make: Callable[[], Awaitable[Result]]) -> None:
+        self._make = make
+        self._lock = trio.Lock()
+        self._result: Result | None = None
+
+    async def get(self) -> Result:
+        async with self._lock:
+            self._result = self._result or await self._make()
+            return self._result
+
+
+class Solved(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of a build; without outputs while it is deferred. readings: see `CachedStep`."""
+
+    step: Step
+    readings: Mapping[str, str]
+
+
+class Imported(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of an imported cache. blobs: of that cache. fetch: brings one into the engine's store."""
+
+    step: CachedStep
+    blobs: Mapping[DiffID, Descriptor]
+    fetch: Callable[[Descriptor], Awaitable[None]]
+
+
+class Pin(msgspec.Struct, frozen=True, kw_only=True):
+    """What a source was when it was fetched. digest: `algorithm:hex`, "" for files of the client. changed_at: ns, 0 if
+    unknown. commit: git's object."""
+
+    vertex: Vertex
+    digest: str = ""
+    changed_at: int = 0
+    commit: bytes = b""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +99,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     entitlements: frozenset[str] = frozenset()
     credentials: Mapping[str, Credentials] = {}
     platform: Platform = Platform()
+    policy: tuple[PolicyRule, ...] = ()
 
 
 class Shown:
@@ -53,6 +109,7 @@ class Shown:
         self._progress = progress
         self._digest = digest
         self._clock = clock
+        self._layers: dict[str, Transferred] = {}
 
     @contextmanager
     def part(self, words: str) -> Iterator[None]:
@@ -64,11 +121,33 @@ class Shown:
         now = self._clock.now_ns()
         self._progress.show(replace(action, at=now, completed_at=now))
 
+    def done(self, actions: Iterable[str]) -> None:
+        """Show actions that took no time."""
+        for words in actions:
+            with self.part(words):
+                continue
+
+    def write(self, stream: int, data: bytes) -> None:
+        self._progress.show(Output(vertex=self._digest, stream=stream, data=data, at=self._clock.now_ns()))
+
+    async def transfer(self, message: object) -> None:
+        """Show one of Docker's messages about a layer of a pull or a push."""
+        now = self._clock.now_ns()
+        match message:
+            case {"id": str(layer), "progressDetail": {"current": int(current), "total": int(total)}}:
+                begun = self._layers.get(layer) or Transferred(id=f"layer {layer}", vertex=self._digest, started_at=now)
+                self._layers[layer] = replace(begun, current=current, total=total, at=now)
+                self._progress.show(self._layers[layer])
+            case {"id": str(layer), "status": "Pushed" | "Pull complete"} if layer in self._layers:
+                self._progress.show(replace(self._layers.pop(layer), at=now, completed_at=now))
+
 
 class Build:
     """One build: its name in the log, its progress, and its results."""
 
-    def __init__(self, build_id: str, cause: Cause, settings: Settings, progress: Progress | None = None) -> None:
+    def __init__(
+        self, build_id: str, cause: Cause, settings: Settings, hold: Hold, progress: Progress | None = None
+    ) -> None:
         self.build_id = build_id
         self.cause = cause
         self.settings = settings
@@ -90,16 +169,28 @@ class Build:
         """Parts that are discarded after the build."""
         self.parts: set[str] = set()
         """Parts of the results that this build uses. They are not discarded before it ends."""
-        self.imported: dict[str, Step] = {}
-        """Results from images that were named by `--cache-from`, by key."""
+        self.caches: set[str] = set()
+        self.imported: dict[str, Imported] = {}
+        self.imported_readings: dict[str, str] = {}
+        """The names of the caches of `--cache-from`, their steps by key, and what these have read."""
         self.cleared: set[str] = set()
         """Cache mounts that it has emptied."""
         self.contexts_used: list[str] = []
-        """Parts that came from the client's session."""
+        """See kept_sources.py."""
         self.session = ""
         """The session of a client with BuildKit's protocol."""
-        self.hold: Hold | None = None
-        """Protects the images that it uses."""
+        self.hold = hold
+        """Protects the blobs and layers that it uses or makes. Those of no image are discarded after it."""
+        self.layers: dict[ChainID, ImageLayer] = {}
+        """Of its sources."""
+        self.pins: dict[Digest, Pin] = {}
+        self.solved: dict[Digest, Solved] = {}
+        self.images: list[ImageID] = []
+        self.frontend = ""
+        self.options: Mapping[str, str] = {}
+        """Of the frontend that the client has called."""
+        self.frontends = self.graph_bytes = 0
+        """The running images of frontends, and the size of the graphs with references, for their limits."""
 
     @asynccontextmanager
     async def showing(self, name: str, clock: Clock) -> AsyncIterator[Shown]:
@@ -121,9 +212,6 @@ class Build:
         """Register a part that is discarded after the build."""
         self.temporary.append(part)
         return part
-
-
-T = TypeVar("T")
 
 
 class Once(Generic[T]):
@@ -151,3 +239,24 @@ class Once(Generic[T]):
             raise self._error.with_traceback(None)
         assert self._result is not None, "settled with a result or an error"
         return self._result
+
+
+async def together(work: Callable[[U], Awaitable[T]], items: Iterable[U]) -> list[T]:
+    """Do the work for all items concurrently, and return the results in their order. The first error cancels the rest,
+    and is raised by itself."""
+    results: dict[int, T] = {}
+    errors: list[BaseException] = []
+
+    async def one(number: int, item: U) -> None:
+        try:
+            results[number] = await work(item)
+        except Exception as error:
+            errors.append(first_failure(error))
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for number, item in enumerate(items):
+            nursery.start_soon(one, number, item)
+    if errors:
+        raise errors[0]
+    return [results[number] for number in range(len(results))]

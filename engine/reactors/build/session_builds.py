@@ -1,68 +1,133 @@
 """`POST /build?version=2`: BuildKit's builds as docker CLIs before buildx ask for them (`DOCKER_BUILDKIT=1`).
 
-The request names a session, which has the files; the answer is a JSON stream with BuildKit's status messages in it.
+The context is in a session, behind a URL, in the body, or in the body of a second request. The answer is a JSON stream
+with BuildKit's status messages in it.
 Source: moby daemon/internal/builder-next/builder.go, daemon/server/router/build/build_routes.go.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 import trio
 
 from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.values.ids import ImageID
-from engine.build.dockerfile.interface import Request
+from engine.build import messages as m
 from engine.build.wire import encode
-from engine.planning.build_requests import ArchiveBuild
+from engine.errors import PortError
+from engine.http2.grpc import Status
+from engine.planning.build_requests import UPLOAD, ArchiveBuild
+from engine.reactors.build.bridge import Bridge
+from engine.reactors.build.image_outputs import DIGEST
+from engine.reactors.build.jobs import Job
 from engine.reactors.build.results import Build, Settings
 from engine.reactors.build.service import DOCKERFILE, Builds
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.statuses import status_response
-from engine.reactors.build.steps import HOST_NETWORK
-from engine.reactors.images.transfers import first_failure
+from engine.reactors.build.steps import HOST_NETWORK, entitlements_of
 
 Emit = Callable[[object], Awaitable[None]]
+UPLOAD_S = 30.0
+"""How long a build and the request with its context wait for each other."""
 
 
-async def build_for_session(builds: Builds, wish: ArchiveBuild, emit: Emit, cause: Cause) -> ImageID:
-    """Raises Rejected or PortError."""
-    is_host = wish.options.get("force-network-mode") == "host"
-    settings = Settings(
-        network=wish.network,
-        pull=wish.pull,
-        entitlements=frozenset((HOST_NETWORK,)) if is_host else frozenset(),
-        credentials=wish.credentials,
-        platform=builds.host,
-    )
-    names = tuple(map(str, wish.names))
-    begun = builds.begun(
-        settings, cause, frontend=DOCKERFILE, options=wish.options, names=names, client_id=wish.build_id
-    )
-    async with begun as build:
-        build.session = wish.session
+class SessionBuilds:
+    def __init__(self, builds: Builds) -> None:
+        self._builds = builds
+        self._uploads: dict[str, tuple[AsyncIterator[bytes], trio.Event]] = {}
+        """Bodies that wait for their builds, by the client's id, each with the event that it was read."""
+        self._arrived = trio.Event()
+
+    async def serve(self, wish: ArchiveBuild, body: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
+        """Serve a build, or the request with its context. Raises Rejected or PortError."""
+        if wish.build_id.startswith(f"{UPLOAD}:"):
+            await self._offer(wish.build_id.partition(":")[2], body)
+            return
+        builds, job = self._builds, Job(self._builds, _request(wish))
+        is_host = wish.options.get("force-network-mode") == "host"
+        settings = Settings(
+            network=wish.network,
+            pull=wish.pull,
+            entitlements=entitlements_of([HOST_NETWORK] * is_host, builds.config),
+            credentials=wish.credentials,
+            platform=builds.host,
+        )
+        begun = builds.begun(
+            settings, cause, frontend=DOCKERFILE, options=wish.options, names=job.names, client_id=wish.build_id
+        )
+        async with begun as build:
+            build.session = wish.session
+            if wish.remote in ("", UPLOAD):
+                await self._receive(build, wish, body)
+            response = await _reported(builds, build, job, emit)
+        if DIGEST in response:
+            await emit({"id": "moby.image.id", "aux": {"ID": response[DIGEST]}})
+
+    async def _offer(self, build_id: str, body: AsyncIterator[bytes]) -> None:
+        upload = self._uploads[build_id] = (body, trio.Event())
+        self._arrived.set()
+        self._arrived = trio.Event()
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_report, build, emit, name="build status")
-                try:
-                    image_id = await _image(builds, build, wish)
-                finally:
-                    build.progress.end()
-        except BaseExceptionGroup as group:
-            failure = first_failure(group)
-            raise (failure.error_with_place() if isinstance(failure, Failed) else failure) from None
-    await emit({"id": "moby.image.id", "aux": {"ID": image_id}})
-    return image_id
+            with trio.move_on_after(UPLOAD_S):
+                await upload[1].wait()
+        finally:
+            if is_waiting := self._uploads.get(build_id) is upload:
+                del self._uploads[build_id]
+        if is_waiting:
+            raise Rejected(Reason.NOT_FOUND, f"no build {build_id} waits for a context")
+        await upload[1].wait()
+
+    async def _receive(self, build: Build, wish: ArchiveBuild, body: AsyncIterator[bytes]) -> None:
+        is_read = trio.Event()
+        if wish.remote == UPLOAD:
+            with trio.move_on_after(UPLOAD_S):
+                while wish.build_id not in self._uploads:
+                    await self._arrived.wait()
+            if wish.build_id not in self._uploads:
+                raise Rejected(Reason.INVALID, "the context of the build was not uploaded")
+            body, is_read = self._uploads.pop(wish.build_id)
+        part = build.new_part(self._builds.new_id())
+        try:
+            await self._builds.trees.receive(part, body)
+        finally:
+            is_read.set()
+        build.contexts = {"context": (part,), "dockerfile": (part,)}
 
 
-async def _image(builds: Builds, build: Build, wish: ArchiveBuild) -> ImageID:
-    request = Request(options=wish.options, session=wish.session, platform=builds.host)
-    outcome = await builds.frontend.run(build, request)
-    if len(outcome.images) != 1:
-        raise Rejected(Reason.INVALID, "multi-platform builds need buildx")
-    image = outcome.images[0]
-    return await builds.exporters.to_image(build, await builds.solver.solve(build, image.graph), image, wish.names)
+def _request(wish: ArchiveBuild) -> m.SolveRequest:
+    named = {"name": ",".join(map(str, wish.names))}
+    exporters = [m.Exporter(type=one.type, attributes={**named, **(one.attrs or {})}) for one in wish.outputs]
+    is_cache = wish.options.get("build-arg:BUILDKIT_INLINE_CACHE", "").lower() in ("1", "t", "true")
+    return m.SolveRequest(
+        frontend=DOCKERFILE,
+        frontend_attributes=wish.options,
+        exporters=tuple(
+            one for one in exporters or [m.Exporter(type="moby", attributes=named)] if one.type != "cacheonly"
+        ),
+        cache=m.CacheOptions(
+            exports=(m.Exporter(type="inline"),) * is_cache,
+            imports=tuple(m.Exporter(type="registry", attributes={"ref": name}) for name in wish.cache_from),
+        ),
+    )
+
+
+async def _reported(builds: Builds, build: Build, job: Job, emit: Emit) -> Mapping[str, str]:
+    """Run the job, and send all of its progress, also if it fails."""
+    failure: Exception
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_report, build, emit, name="build status")
+        try:
+            return await job.run(build, Bridge(builds, build, {}))
+        except Failed as failed:
+            failure = failed.error_with_place()
+        except Status as status:
+            failure = PortError("build", status.message)
+        except (Rejected, PortError) as error:
+            failure = error
+        finally:
+            build.progress.end()
+    raise failure
 
 
 async def _report(build: Build, emit: Emit) -> None:

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TypeVar
 
 import msgspec
@@ -30,14 +29,14 @@ from engine.drivers.ports.registry import Credentials
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
 from engine.http2 import grpc
-from engine.http2.connection import ByteStream, Connection, Gone, Stream
+from engine.http2.connection import ByteStream, Connection, Gone, Headers, Stream
+from engine.reactors.build.kept_sources import KeptSource, KeptSources
 from engine.reactors.build.progress import Transferred
 from engine.reactors.build.results import Build, Result
 
 M = TypeVar("M", bound=Message)
 ARRIVAL_S = 5.0
 """How long a build waits for its session, because both start at the same time."""
-CONTEXTS_KEPT = 16
 LAST_WORDS_S = 0.5
 """How long an ssh agent is still served after the process has ended."""
 SECRET_BYTES_MAX = 500 << 10
@@ -61,6 +60,26 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def offers(self, method: str) -> bool:
         return method.lower() in self.methods
 
+    @contextmanager
+    def calling(self, method: str, metadata: Headers = (), tolerated: int = grpc.OK) -> Iterator[Stream]:
+        """Yield the stream of a call. Raises PortError if the client has gone, or ends the call with another error than
+        the tolerated one."""
+        try:
+            stream = self.caller.open(method, metadata)
+            try:
+                yield stream
+            except Gone:
+                if stream.ended:
+                    grpc.raise_status(stream)  # the client has said why
+                raise
+            finally:
+                stream.reset()
+        except Gone as gone:
+            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
+        except grpc.Status as status:
+            if status.code != tolerated:
+                raise PortError("session", status.message) from status
+
 
 class Sessions:
     def __init__(self, trees: BuildTrees, clock: Clock, entropy: Entropy) -> None:
@@ -69,13 +88,7 @@ class Sessions:
         self._entropy = entropy
         self._here: dict[str, Session] = {}
         self._arrived = trio.Event()
-        self._contexts: OrderedDict[tuple[str, ...], str] = OrderedDict()
-        """The part of the last transfer, by the request."""
-        self._users: Counter[str] = Counter()
-        self.kept_since: dict[str, int] = {}
-        """The last use of a part, ns."""
-        self._late: set[str] = set()
-        """Parts that are discarded when their builds have ended."""
+        self.kept = KeptSources(trees, clock)
 
     async def serve(
         self, session_id: str, shared_key: str, methods: Sequence[str], transport: ByteStream, early: bytes = b""
@@ -129,7 +142,7 @@ class Sessions:
             answer = await self.call(build, _CREDENTIALS, encode(m.CredentialsRequest(host=host)))
         except grpc.Status:
             return None  # the client has none, or its credential helper failed
-        found = _answered(answer or b"", m.CredentialsResponse)
+        found = answered(answer or b"", m.CredentialsResponse)
         if not found.secret:
             return None
         if not found.username:
@@ -146,7 +159,7 @@ class Sessions:
             raise PortError("secret", f"secret {secret_id}: {status.message}") from status
         if answer is None:
             return None
-        data = _answered(answer, m.Data).data
+        data = answered(answer, m.Data).data
         if len(data) > SECRET_BYTES_MAX:
             raise PortError("secret", f"invalid secret size {len(data)}", fault=Fault.INVALID)
         return data
@@ -156,18 +169,10 @@ class Sessions:
         session = await self.get(build.session)
         if not session.offers(_UPLOAD):
             raise PortError("session", "the client uploads nothing", fault=Fault.INVALID)
-        try:
-            stream = session.caller.open(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session")))
-            try:
-                async for message in grpc.Messages(stream):
-                    yield _answered(message, m.Data).data
-                await grpc.finish(stream)
-            finally:
-                stream.reset()
-        except Gone as gone:
-            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
-        except grpc.Status as status:
-            raise PortError("session", status.message) from status
+        with session.calling(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session"))) as stream:
+            async for message in grpc.Messages(stream):
+                yield answered(message, m.Data).data
+            await grpc.finish(stream)
 
     # -- ssh agents ----------------------------------------------------------------------------------------------------
 
@@ -217,14 +222,14 @@ class Sessions:
             "followpaths": _listed(source, "local.followpaths"),
         }
         hint = source.attributes.get("local.sharedkeyhint", name)
-        key = (session.shared_key or session.id, hint, name, msgspec.json.encode(fields).decode())
+        key = "\0".join((session.shared_key or session.id, hint, name, msgspec.json.encode(fields).decode()))
         metadata = [("dir-name", name)]
         for field, values in fields.items():
             metadata += grpc.strings(values, field)
         async with self._transfer(session, _FILES, metadata) as peer:
             part, began = self._entropy.hex_id(), self._clock.now_ns()
-            previous = self._contexts.get(key)
-            build.parts |= {part, previous or part}
+            previous = last.part if (last := self.kept.take(build, key)) else None
+            build.parts.add(part)
 
             def show(done: int, _total: int, completed: int = 0) -> None:
                 now = self._clock.now_ns()
@@ -237,50 +242,15 @@ class Sessions:
 
             received = await self._trees.synchronize(part, previous, peer, show)
             if received.changed:
-                changed = ChangedFiles(folder=_short("\0".join(key)), count=received.changed, names=received.names)
+                changed = ChangedFiles(folder=_short(key), count=received.changed, names=received.names)
                 build.changed.append(changed)
             if received.is_new:
-                self._keep(key, part)
+                self.kept.keep(build, key, KeptSource(part=part))
             else:
                 assert previous is not None, "only what was there can be unchanged"
                 part = previous
-                self._contexts.move_to_end(key)
-            show((await self._trees.usages([part])).get(part, 0) if part != previous else 0, 0, self._clock.now_ns())
-        self._users[part] += 1
-        self.kept_since[part] = self._clock.now_ns()
-        build.contexts_used.append(part)
+            show(received.size, 0, self._clock.now_ns())
         return Result(outputs=((part,),))
-
-    def _keep(self, key: tuple[str, ...], part: str) -> None:
-        self._late |= {self._contexts.pop(key)} if key in self._contexts else set()
-        self._contexts[key] = part
-        while len(self._contexts) > CONTEXTS_KEPT:
-            self._late.add(self._contexts.popitem(last=False)[1])
-
-    async def release(self, build: Build) -> None:
-        """After a build, keep its contexts for the next one, unless newer ones have replaced them."""
-        for part in build.contexts_used:
-            self._users[part] -= 1
-        await self._discard_late()
-
-    async def forget(self, parts: Iterable[str]) -> None:
-        """Do not compare the next transfer with any of these."""
-        unwanted = set(parts)
-        for key in [key for key, part in self._contexts.items() if part in unwanted]:
-            self._late.add(self._contexts.pop(key))
-        await self._discard_late()
-
-    async def _discard_late(self) -> None:
-        for part in [part for part in self._late if self._users[part] <= 0]:
-            self._late.discard(part)
-            del self._users[part]
-            self.kept_since.pop(part, None)
-            await self._trees.discard(part)
-
-    @property
-    def kept(self) -> frozenset[str]:
-        """Return the parts with which the next transfer is compared."""
-        return frozenset((*self._contexts.values(), *self._late))
 
     # -- sent files ----------------------------------------------------------------------------------------------------
 
@@ -293,18 +263,13 @@ class Sessions:
     async def send_stream(self, build: Build, chunks: AsyncIterator[bytes], exporter: int) -> None:
         """Send data to a file of the client (`-o type=tar`)."""
         session = await self.get(build.session)
-        try:
-            stream = session.caller.open(_SEND, _exporter(exporter))
+        with session.calling(_SEND, _exporter(exporter)) as stream:
             async for chunk in chunks:
                 for position in range(0, len(chunk), _CHUNK_BYTES):
                     part = chunk[position : position + _CHUNK_BYTES]
                     await stream.send(grpc.framed(encode(m.Data(data=part))))
             await stream.send(b"", end=True)
             await grpc.finish(stream)
-        except Gone as gone:
-            raise PortError("export", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
-        except grpc.Status as status:
-            raise PortError("export", status.message) from status
 
     @asynccontextmanager
     async def _transfer(
@@ -313,27 +278,19 @@ class Sessions:
         """Exchange packets with the client. If it fails, the client's own error is raised."""
         if not session.offers(method):
             raise PortError("session", "no local sources enabled", fault=Fault.INVALID)
-        try:
-            stream = session.caller.open(method, metadata)
-        except Gone as gone:
-            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
-        try:
-            yield _Exchange(stream)
+        with session.calling(method, metadata) as stream:
+            try:
+                yield _Exchange(stream)
+            except PortError:
+                if stream.ended:
+                    grpc.raise_status(stream)
+                raise
             with suppress(Gone):
                 await stream.send(b"", end=True)
                 await grpc.finish(stream)
-        except PortError:
-            if stream.ended:
-                with suppress(Gone):
-                    await grpc.finish(stream)
-            raise
-        except grpc.Status as status:
-            raise PortError("transfer", status.message) from status
-        finally:
-            stream.reset()
 
 
-def _answered(message: bytes, kind: type[M]) -> M:
+def answered(message: bytes, kind: type[M]) -> M:
     """Read a client's message. Raises PortError(INVALID)."""
     try:
         return decode(message, kind)
@@ -354,7 +311,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
             async def answer() -> None:
                 with suppress(Gone, grpc.Status, PortError, trio.BrokenResourceError):
                     async for message in grpc.Messages(stream):
-                        await client.send_all(_answered(message, m.Data).data)
+                        await client.send_all(answered(message, m.Data).data)
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(answer)

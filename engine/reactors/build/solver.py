@@ -4,7 +4,10 @@ All vertices of a graph are tasks that start together, and each waits for its in
 key. If the log has a result with this key, and its files exist, that is the step's result. Otherwise the step is a
 *run*, shared by all builds that need the same key at the same time, and cancelled when none of them waits for it.
 
-    solve > _solve_all > _solve_vertex > _source_or_step > _cached_or_run > _join_run > _run > _execute_step
+A step that only an imported cache knows is *deferred*: its key is enough for the keys of later steps. Its files are
+fetched, or made, when a step that runs or the build's result needs them.
+
+    solve > _solve_vertex > _source_or_step > _cached_or_run > _make > _join_run > _run > _execute_step
 
 Does not know: how an operation is executed (steps.py), the sources of files (sources.py), the clients.
 """
@@ -12,34 +15,41 @@ Does not know: how an operation is executed (steps.py), the sources of files (so
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
 from engine.aggregates.build import BeginStep, ReportStepDone, ReportStepFailed, ReportStepsFound, Step
-from engine.aggregates.decider import Rejected
+from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
+from engine.build.cache_format import bases
 from engine.build.dockerfile.interface import DockerfileError
 from engine.build.graph import Graph, Vertex
-from engine.build.keys import Ingredients, Key, Reading, Selection, identity, recipe
-from engine.build.operations import Exec, Source
+from engine.build.keys import Ingredients, Key, recipe, settings
+from engine.build.operations import NONE, Exec, Source
+from engine.build.operations import Build as Nested
+from engine.build.redaction import without_arguments
 from engine.drivers.ports.build_trees import BuildTrees, Tree
 from engine.entropy import Entropy
-from engine.errors import Fault, PortError
+from engine.errors import PortError
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.processes import StepProcesses
-from engine.reactors.build.progress import Output, VertexShown
-from engine.reactors.build.results import Build, Once, Result
+from engine.reactors.build.progress import OUTPUT_BYTES_MAX, Output, VertexShown
+from engine.reactors.build.readings import Readings
+from engine.reactors.build.requests import read_graph
+from engine.reactors.build.results import Build, Deferred, Imported, Once, Result, Solved, together
 from engine.reactors.build.sources import Sources
-from engine.reactors.build.steps import Steps, Task, cleared_caches, network_of
+from engine.reactors.build.steps import Restore, Steps, Task, cleared_caches, network_of
 
-EVERYTHING = Selection(path="/")
-DIGESTS_KEPT = 500
-NAMES = ("/etc/passwd", "/etc/group")
-"""Read for owners; not every image has them."""
+DEFINITION = "buildkit.llb.definition"
+"""The input of a nested build, and the usual name of its file."""
+DEFINITION_BYTES_MAX = 16 << 20
+VERTICES_MAX = 200_000
+"""Of all graphs of one build."""
 
 logger = logging.getLogger("ishmael.build")
 
@@ -56,20 +66,35 @@ class Failed(Exception):  # noqa: N818 - it says what became of the build
     def error_with_place(self) -> Rejected | PortError:
         """Return the error with the position of the vertex in the Dockerfile."""
         places = self.graph.locations.get(self.digest, ())
-        if isinstance(self.error, DockerfileError) or not places or not self.graph.files:
+        if isinstance(self.error, DockerfileError) or not places or not 0 <= places[0].source < len(self.graph.files):
             return self.error
         file = self.graph.files[places[0].source]
         return DockerfileError(self.error.message, tuple(place.ranges for place in places), file)
+
+
+class _Visit(msgspec.Struct, frozen=True):
+    """A vertex of a build, with the results of its inputs."""
+
+    build: Build
+    graph: Graph
+    vertex: Vertex
+    inputs: Sequence[Result]
+    shown: VertexShown
+
+    async def tree(self, number: int) -> Tree:
+        """Return the files of an input; none for NONE."""
+        return () if number == NONE else await self.inputs[number].tree(self.vertex.inputs[number].index)
 
 
 class _Run:
     """A running step. builds: those that wait for it."""
 
     def __init__(self) -> None:
-        self.outcome: Once[Result] = Once()
+        self.outcome: Once[Step] = Once()
         self.scope = trio.CancelScope()
         self.builds: list[tuple[Build, Digest]] = []
         self._written: list[Output] = []
+        self._written_bytes = 0
 
     def join(self, build: Build, digest: Digest) -> None:
         """Let a build wait for the run. It also gets the earlier output."""
@@ -83,6 +108,9 @@ class _Run:
             self.scope.cancel()
 
     def write(self, output: Output) -> None:
+        if self._written_bytes > OUTPUT_BYTES_MAX:
+            return
+        self._written_bytes += output.weight
         self._written.append(output)
         for build, digest in self.builds:
             build.progress.show(replace(output, vertex=digest))
@@ -114,9 +142,7 @@ class Solver:
         self._nursery = nursery
         self._places = trio.CapacityLimiter(parallel)
         self._runs: dict[str, _Run] = {}
-        self._digests: OrderedDict[tuple[Tree, tuple[Selection, ...]], tuple[str, ...]] = OrderedDict()
-        """Digests of recently read trees. The parts of a tree never change, so an unchanged context is not read
-        again."""
+        self._readings = Readings(trees)
         self.writing: set[str] = set()
         """Parts that steps are writing."""
 
@@ -124,36 +150,20 @@ class Solver:
         """Return the graph's result. Raises Failed."""
         if graph.result is None:
             return ()
-        mine = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
-        for vertex in mine:  # before any task runs, because they look for their inputs there
-            build.vertices[vertex.digest] = Once()
+        if len(build.vertices) > VERTICES_MAX:
+            raise Rejected(Reason.INVALID, f"the build has more than {VERTICES_MAX} vertexes")
         for name in cleared_caches(graph) - build.cleared:
             build.cleared.add(name)
             await self._steps.caches.clear(name)
+        mine = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
+        # Before any task runs, because they look for their inputs there
+        outcomes = {digest: build.vertices.setdefault(digest, Once()) for digest in graph.vertices}
         try:
-            await self._solve_all(build, graph, mine)
+            await together(partial(self._solve_vertex, build, graph, outcomes), mine)
+            return await (await outcomes[Digest(graph.result.digest)].get()).tree(graph.result.index)
         finally:
             with trio.CancelScope(shield=True):
                 await self.report_found(build)
-        result = await build.vertices[Digest(graph.result.digest)].get()
-        return result.outputs[graph.result.index]
-
-    async def _solve_all(self, build: Build, graph: Graph, vertices: Sequence[Vertex]) -> None:
-        """Run the tasks concurrently. The first failure cancels the others."""
-        failures: list[Failed] = []
-        async with trio.open_nursery() as nursery:
-
-            async def one(vertex: Vertex) -> None:
-                try:
-                    await self._solve_vertex(build, graph, vertex)
-                except Failed as failed:
-                    failures.append(failed)
-                    nursery.cancel_scope.cancel()
-
-            for vertex in vertices:
-                nursery.start_soon(one, vertex, name=f"vertex {vertex.digest[:19]}")
-        if failures:
-            raise failures[0]
 
     async def report_found(self, build: Build) -> None:
         """Record steps from the cache, and received contexts, in one transaction instead of one for each."""
@@ -164,22 +174,20 @@ class Solver:
             command = ReportStepsFound(build_id=build.build_id, at=now, steps=found, changed=changed)
             await self._context.application.execute(command, cause=build.cause)
 
-    async def _solve_vertex(self, build: Build, graph: Graph, vertex: Vertex) -> None:
-        once = build.vertices[vertex.digest]
+    async def _solve_vertex(
+        self, build: Build, graph: Graph, outcomes: dict[Digest, Once[Result]], vertex: Vertex
+    ) -> None:
+        once = outcomes[vertex.digest]
         shown = VertexShown(
             digest=vertex.digest, name=graph.name(vertex.digest), inputs=tuple(each.digest for each in vertex.inputs)
         )
         build.progress.show(shown)
         try:
-            inputs = [await build.vertices[Digest(each.digest)].get() for each in vertex.inputs]
-            once.settle(await self._source_or_step(build, graph, vertex, inputs, shown))
+            inputs = [await outcomes[Digest(each.digest)].get() for each in vertex.inputs]
+            once.settle(await self._source_or_step(_Visit(build, graph, vertex, inputs, shown)))
         except Failed as failed:
             once.settle(None, failed)
             raise
-        except (Rejected, PortError) as error:
-            failure = Failed(error, graph, vertex.digest)
-            once.settle(None, failure)
-            raise failure from error
         except Exception as bug:  # Settled too, because other vertices and requests wait for this one.
             logger.exception("a build met a bug in %s", shown.name)
             failure = Failed(PortError("build", f"internal error: {bug!r}"), graph, vertex.digest)
@@ -190,93 +198,131 @@ class Solver:
             once.settle(None, Failed(PortError("build", "context canceled"), graph, vertex.digest))
             raise
 
-    async def _source_or_step(
-        self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result], shown: VertexShown
-    ) -> Result:
-        begun, is_found = self._context.clock.now_ns(), False
-        build.progress.show(replace(shown, started_at=begun))
+    @contextmanager
+    def _showing(self, visit: _Visit) -> Iterator[VertexShown]:
+        """Show a vertex as started; the block shows its success. Its errors are shown, and raised as Failed."""
+        started = replace(visit.shown, started_at=self._context.clock.now_ns())
+        visit.build.progress.show(started)
         try:
-            if isinstance(vertex.operation, Source):
-                result = await self._sources.fetch(vertex, build)
-            else:
-                doing = replace(shown, started_at=begun, missed=True)
-                result, is_found = await self._cached_or_run(build, graph, vertex, inputs, doing)
+            yield started
         except BaseException as error:
-            words = _words(error)
-            ended = self._context.clock.now_ns()
-            build.progress.show(replace(shown, started_at=begun, completed_at=ended, error=words))
+            visit.build.progress.show(replace(started, completed_at=self._context.clock.now_ns(), error=_words(error)))
+            if isinstance(error, Rejected | PortError):
+                raise Failed(error, visit.graph, visit.vertex.digest) from error
             raise
-        ended = self._context.clock.now_ns()
-        build.progress.show(replace(shown, started_at=begun, completed_at=ended, cached=is_found))
+
+    async def _source_or_step(self, visit: _Visit) -> Result:
+        with self._showing(visit) as started:
+            match visit.vertex.operation:
+                case Source():
+                    result, is_found = await self._sources.fetch(visit.vertex, visit.build), False
+                case Nested() as operation:
+                    result, is_found = await self._nested(visit, operation), False
+                case _:
+                    result, is_found = await self._cached_or_run(replace(visit, shown=started))
+        visit.build.progress.show(replace(started, completed_at=self._context.clock.now_ns(), cached=is_found))
         return result
 
-    async def _cached_or_run(
-        self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result], doing: VertexShown
-    ) -> tuple[Result, bool]:
-        """Return the result, and whether it was in the cache. doing: reported if it was not."""
-        trees = tuple(result.outputs[each.index] for result, each in zip(inputs, vertex.inputs, strict=True))
-        made_of = recipe(vertex)
-        read = [
-            await self._read(reading, result, each.index, tree)
-            for reading, result, each, tree in zip(made_of.readings, inputs, vertex.inputs, trees, strict=True)
-        ]
-        if build.settings.network and isinstance(vertex.operation, Exec):
-            read.append(f"network {build.settings.network}")
-        key = Ingredients(operation=made_of.operation, inputs=tuple(read)).key
-        metadata = graph.metadata.get(vertex.digest)
-        build.keys[vertex.digest] = key
-        anew = metadata is not None and metadata.ignore_cache
-        kept = None if anew else self._kept(build, key)
+    async def _nested(self, visit: _Visit, operation: Nested) -> Result:
+        """Solve the graph in a file of an input. Later steps depend on the contents of its result."""
+        if operation.builder != NONE or DEFINITION not in operation.inputs:
+            raise Rejected(Reason.INVALID, f"a nested build needs the LLB builder and the input {DEFINITION}")
+        name = operation.attributes.get("llbbuild.filename", DEFINITION)
+        tree = await visit.tree(operation.inputs[DEFINITION].input)
+        files = await self._trees.read(tree, (name,), length=DEFINITION_BYTES_MAX)
+        if name not in files:
+            raise Rejected(Reason.NOT_FOUND, f"open {name}: no such file or directory")
+        graph = await read_graph(files[name])
+        if visit.vertex.digest in graph.vertices:
+            raise Rejected(Reason.INVALID, "a nested build contains itself")
+        return Result(outputs=(await self.solve(visit.build, graph),))
+
+    async def _cached_or_run(self, visit: _Visit) -> tuple[Result, bool]:
+        """Return the result, and whether it was in a cache."""
+        build, digest = visit.build, visit.vertex.digest
+        solved = await self._keyed(visit)
+        step = solved.step
+        build.keys[digest] = step.key
+        kept = None if step.run else self._kept(build, step.key)
         if kept is not None:
             # Mark it as used before the first pause, so that a prune cannot remove it.
             build.parts |= {part for tree in kept.outputs for part in tree}
             if all([await self._trees.has(tree) for tree in kept.outputs]):
-                build.found.append(replace(kept, name=graph.name(vertex.digest)))
-                return _result(kept), True
-        build.progress.show(doing)
-        run = self._context.entropy.hex_id()[:16] if anew else ""
-        name = graph.name(vertex.digest)
-        files = tuple(" ".join(one.path for one in reading.selections) for reading in made_of.readings)
-        step = Step(key=key, name=name, operation=made_of.operation, inputs=tuple(read), files=files, run=run)
+                build.found.append(replace(kept, name=step.name))
+                return _noted(visit, solved, kept), True
+        imported = None if step.run else build.imported.get(step.key)
+        if imported is None:
+            return await self._make(visit, solved), False
+        solved = replace(solved, step=replace(step, run=imported.step.run))
+        build.found.append(solved.step)
+        deferred = Deferred(partial(self._fetch_or_make, visit, solved, imported))
+        return replace(_noted(visit, solved, solved.step), deferred=deferred), True
+
+    async def _keyed(self, visit: _Visit) -> Solved:
+        """Return the step with its key, and without a result."""
+        build, vertex, made_of = visit.build, visit.vertex, recipe(visit.vertex)
+        noted: dict[str, str] = {}
+        read = [
+            await self._readings.of(build, reading, result, each.index, noted)
+            for reading, result, each in zip(made_of.readings, visit.inputs, vertex.inputs, strict=True)
+        ]
+        if build.settings.network and isinstance(vertex.operation, Exec):
+            read.append(f"network {build.settings.network}")
+        metadata = visit.graph.metadata.get(vertex.digest)
+        step = Step(
+            key=Ingredients(operation=made_of.operation, inputs=tuple(read)).key,
+            name=without_arguments(visit.shown.name, build.options),
+            operation=made_of.operation,
+            inputs=tuple(read),
+            files=tuple(" ".join(one.path for one in reading.selections) for reading in made_of.readings),
+            run=self._context.entropy.hex_id()[:16] if metadata is not None and metadata.ignore_cache else "",
+            settings=settings(vertex),
+        )
+        return Solved(step=step, readings=noted)
+
+    def _kept(self, build: Build, key: str) -> Step | None:
+        """Return a result of the engine's own cache. With `--cache-from` of `POST /build`, only results that belong to
+        the named images are used."""
+        steps, allowed = self._context.views.steps, build.settings.cache_from
+        if allowed is not None and not any(key in steps.of_image(image_id) for image_id in allowed):
+            return None
+        kept = steps.get(key)
+        return kept.step if kept is not None else None
+
+    async def _make(self, visit: _Visit, solved: Solved) -> Result:
+        build, metadata = visit.build, visit.graph.metadata.get(visit.vertex.digest)
         task = Task(
             build=build,
-            inputs=trees,
+            inputs=tuple(await together(visit.tree, range(len(visit.inputs)))),
             new_part=self._context.entropy.hex_id,
             network=build.settings.network,
             entitlements=build.settings.entitlements,
             resources=metadata.resources if metadata is not None else None,
         )
-        return await self._join_run(build, vertex, step, task), False
+        build.progress.show(replace(visit.shown, missed=True))
+        return _noted(visit, solved, await self._join_run(build, visit.vertex, solved.step, task))
 
-    def _kept(self, build: Build, key: str) -> Step | None:
-        """Return a cached result, made here or imported. With `--cache-from` of `POST /build`, only results that belong
-        to the named images are used."""
-        steps, allowed = self._context.views.steps, build.settings.cache_from
-        if allowed is not None and not any(key in steps.of_image(image_id) for image_id in allowed):
-            return build.imported.get(key)
-        kept = steps.get(key)
-        return kept.step if kept is not None else build.imported.get(key)
-
-    async def _read(self, reading: Reading, result: Result, index: int, tree: Tree) -> str:
-        """Return the digest of an input for the step's key."""
-        if result.key and not reading.selections:
-            return identity(result.key, index, result.run)
-        selections = reading.selections or (EVERYTHING,)
-        digests = self._digests.get((tree, selections))
-        if digests is None:
-            digests = self._digests[tree, selections] = await self._trees.digests(tree, selections)
-            while len(self._digests) > DIGESTS_KEPT:
-                self._digests.popitem(last=False)
-        for selection, digest in zip(selections, digests, strict=True):
-            if not digest and not selection.wildcard and selection.path not in NAMES:
-                where = f"failed to calculate checksum of ref {(tree or ('scratch',))[-1][:25]}"
-                words = f'failed to compute cache key: {where}: "{selection.path}": not found'
-                raise PortError("build", words, fault=Fault.NOT_FOUND)
-        return " ".join(digests)
+    async def _fetch_or_make(self, visit: _Visit, solved: Solved, imported: Imported) -> Result:
+        """Make the files of a deferred step. It runs after all if the cache lacks them, or cannot deliver them."""
+        build, below = visit.build, bases(visit.vertex)
+        with suppress(ValueError):
+            build.found.remove(solved.step)  # the run records it
+        if below and len(below) == len(imported.step.layers):
+            with suppress(PortError):
+                layers = await self._sources.cached_layers(build, imported, visit.shown.name)
+                inputs = tuple(await together(visit.tree, below))
+                task = Task(build=build, inputs=inputs, new_part=self._context.entropy.hex_id, instead=Restore(layers))
+                step = replace(solved.step, made_at=imported.step.made_at)
+                return _noted(visit, solved, await self._join_run(build, visit.vertex, step, task))
+        await together(visit.tree, range(len(visit.inputs)))
+        with self._showing(visit) as started:
+            result = await self._make(replace(visit, shown=started), solved)
+        build.progress.show(replace(started, completed_at=self._context.clock.now_ns()))
+        return result
 
     # -- runs ----------------------------------------------------------------------------------------------------------
 
-    async def _join_run(self, build: Build, vertex: Vertex, step: Step, task: Task) -> Result:
+    async def _join_run(self, build: Build, vertex: Vertex, step: Step, task: Task) -> Step:
         """Wait for the run of this key, and start it if there is none."""
         run = self._runs.get(step.key)
         if run is None:
@@ -295,7 +341,7 @@ class Solver:
     async def _run(self, run: _Run, build: Build, vertex: Vertex, step: Step, task: Task) -> None:
         """Never raises: the waiting builds get the error."""
         error: Exception | None = None
-        result: Result | None = None
+        result: Step | None = None
         with run.scope:
             try:
                 async with self._places:
@@ -308,10 +354,11 @@ class Solver:
             error = PortError("build", "context canceled")
         run.outcome.settle(result, error)
 
-    async def _execute_step(self, run: _Run, build: Build, vertex: Vertex, step: Step, task: Task) -> Result:
+    async def _execute_step(self, run: _Run, build: Build, vertex: Vertex, step: Step, task: Task) -> Step:
         """Execute the step, from its intent in the log to its result, or to nothing."""
         begun, parts = self._context.clock.now_ns(), _Parts(self._context.entropy, self.writing)
-        network = network_of(vertex.operation, task.network)
+        operation = task.instead or vertex.operation
+        network = network_of(operation, task.network)
         begin = BeginStep(build_id=build.build_id, at=begun, part=parts.first, step_key=step.key, name=step.name)
         needs = self._processes.needs(parts.first, network)
         with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
@@ -323,9 +370,9 @@ class Solver:
 
         report: ReportStepDone | ReportStepFailed
         try:
-            outputs = await self._steps.perform(vertex.operation, replace(task, new_part=parts.new), on_output)
+            outputs = await self._steps.perform(operation, replace(task, new_part=parts.new), on_output)
         except BaseException as error:
-            words = _words(error)
+            words = without_arguments(_words(error), build.options)
             with trio.CancelScope(shield=True):
                 with suppress(PortError):  # the sweep after the build tries again.
                     for part in parts.given:
@@ -341,7 +388,7 @@ class Solver:
         with trio.CancelScope(shield=True):
             await self._report(report, parts.first, network, build)
         parts.end()
-        return _result(done)
+        return done
 
     async def _report(
         self, report: ReportStepDone | ReportStepFailed, step_id: str, network: str, build: Build
@@ -355,10 +402,13 @@ def _words(error: BaseException) -> str:
     """Return the message for the log and the client."""
     if isinstance(error, Rejected | PortError):
         return error.message
-    return f"internal error: {error!r}" if isinstance(error, Exception) else "context canceled"
+    is_bug = isinstance(error, Exception) and not isinstance(error, Failed)
+    return f"internal error: {error!r}" if is_bug else "context canceled"
 
 
-def _result(step: Step) -> Result:
+def _noted(visit: _Visit, solved: Solved, step: Step) -> Result:
+    """Return the result of a step, which the build keeps for the export of its cache."""
+    visit.build.solved[visit.vertex.digest] = replace(solved, step=step)
     return Result(outputs=step.outputs, key=Key(step.key), run=step.run)
 
 

@@ -9,61 +9,70 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import ImageState, ImageStatus
-from engine.aggregates.values.ids import ImageID
+from engine.aggregates.image import ImageLayer, ImageState, ImageStatus
+from engine.aggregates.values.ids import DiffID, ImageID
+from engine.aggregates.values.manifest import Manifest, choose, parse_image_config, parse_manifest
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.reference import Reference
 from engine.aggregates.values.reference import parse as parse_reference
-from engine.build.dockerfile.interface import ImageQuery, ResolvedImage, Unresolved
+from engine.build import source_policy
+from engine.build.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.build.graph import Vertex
 from engine.build.keys import source_ingredients
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.build.operations import Platform as WirePlatform
-from engine.drivers.ports.build_trees import BuildTrees, Tree
+from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
-from engine.drivers.ports.storage import BlobStore
-from engine.errors import PortError
 from engine.planning.image_requests import PullRequest
 from engine.reactors.base import ReactorContext
-from engine.reactors.build.results import Build, Result
+from engine.reactors.build.results import Build, Imported, Pin, Result, Shown, together
+from engine.reactors.build.sessions import Sessions
+from engine.reactors.build.stores import ClientStore, Content, read_document
+from engine.reactors.images.pull import check_config
 from engine.reactors.images.service import Images
 
 _ID = re.compile(r"[0-9a-f]{6,64}")
-IMAGE, LOCAL = "docker-image", "local"
+IMAGE, LAYOUT, LOCAL = "docker-image", "oci-layout", "local"
+INDEXES_MAX = 4
+"""Inside each other, in an OCI layout."""
 SCRATCH = "docker.io/library/scratch:latest"
 Fetch = Callable[[Build, str, Vertex], Awaitable[Result]]
 """Fetches the files of a source: (build, its name without the scheme, vertex)."""
-AskCredentials = Callable[[Build, Reference], Awaitable[Credentials | None]]
 
 
 class Sources:
-    """fetchers: by scheme, except for images and contexts in the request. credentials: the client's for a registry."""
+    """fetchers: by scheme, except for images and contexts in the request."""
 
     def __init__(
         self,
         context: ReactorContext,
         images: Images,
-        blobs: BlobStore,
-        trees: BuildTrees,
+        content: Content,
+        sessions: Sessions,
         fetchers: Mapping[str, Fetch],
-        credentials: AskCredentials,
     ) -> None:
         self._context = context
         self._images = images
-        self._blobs = blobs
-        self._trees = trees
+        self._content = content
+        self._trees = context.ports.build_trees
+        self._sessions = sessions
         self._fetchers = fetchers
-        self._credentials = credentials
 
     async def fetch(self, vertex: Vertex, build: Build) -> Result:
         """Return the tree of a source. Raises Rejected or PortError."""
         source = vertex.operation
         assert isinstance(source, Source), "the solver tells sources from steps"
+        source = source_policy.checked(source, build.settings.policy)
+        vertex = replace(vertex, operation=source)
+        build.pins[vertex.digest] = Pin(vertex=vertex)
         kind, _, name = source.identifier.partition("://")
         if kind == IMAGE:
             return await self._image(name, build, vertex)
+        if (layout := layout_of(source)) is not None:
+            return await self._from_layout(name, layout, build, vertex)
         if kind == LOCAL and name in build.contexts:
             return await self._given(build.contexts[name], source, build)
         if kind in self._fetchers:
@@ -87,37 +96,68 @@ class Sources:
         if name == SCRATCH:
             return Result(outputs=((),), key=source_ingredients(vertex, "").key)
         wanted = _own(vertex.platform or build.settings.platform)
-        state = await self.image(name, build, wanted)
-        if build.hold is not None:
-            await build.hold.add(state.blobs, state.chain)
-            state = await self.image(name, build, wanted)  # a removal may have come first
+        shown = Shown(build.progress, vertex.digest, self._context.clock)
+        state = await self._present(name, build, wanted, shown)
+        await build.hold.add(state.blobs, state.chain)
+        state = await self._present(name, build, wanted, shown)  # a removal may have come first
         build.keys[vertex.digest] = state.image_id
-        key = source_ingredients(vertex, state.chain[-1] if state.chain else "").key
-        return Result(outputs=(state.chain,), key=key)
+        return _stacked(build, vertex, state.layers, _digest_in(state, parse_reference(name)) or state.image_id)
 
-    async def host_image(self, name: str, build: Build) -> ImageState:
-        """Return an image for the engine's own platform. It is kept until the build ends."""
-        state = await self.image(name, build, _own(build.settings.platform))
-        if build.hold is not None:
-            await build.hold.add(state.blobs, state.chain)
-        return state
+    async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
+        """The layers belong to no image, so they are discarded after the build unless its result has them."""
+        store, manifest, body = await self._in_layout(name, layout, build, vertex.platform or build.settings.platform)
+        config = parse_image_config(body)
+        check_config(config, len(manifest.layers))
+        layers: list[ImageLayer] = []
+        for blob, diff_id in zip(manifest.layers, config.diff_ids, strict=True):
+            await self._content.fetch(store, blob, build.hold)
+            layers.append(
+                await self._content.unpack(blob, diff_id, layers[-1].chain_id if layers else None, build.hold)
+            )
+        return _stacked(build, vertex, tuple(layers), parse_reference(name).digest)
 
-    async def resolve(self, query: ImageQuery, build: Build) -> ResolvedImage | Unresolved:
-        """Return an image's configuration for the frontend. Afterwards the image is present."""
+    async def _in_layout(
+        self, name: str, layout: tuple[str, str], build: Build, platform: WirePlatform
+    ) -> tuple[ClientStore, Manifest, bytes]:
+        """Return an image's manifest and configuration. name: with a digest."""
+        store = ClientStore(await self._sessions.get(layout[0] or build.session), f"oci:{layout[1]}")
+        digest: str = parse_reference(name).digest
+        for _ in range(INDEXES_MAX):
+            found = parse_manifest(await store.manifest(digest))
+            if isinstance(found, Manifest):
+                return store, found, await read_document(store, found.config.digest)
+            digest = choose(found, _own(platform)).descriptor.digest
+        raise Rejected(Reason.INVALID, f"{name} has too many indexes inside each other")
+
+    async def cached_layers(self, build: Build, imported: Imported, name: str) -> tuple[tuple[ImageLayer, ...], ...]:
+        """Return the layers of an imported step, verified and unpacked, for each output. Raises PortError."""
+
+        async def fetch(diff_id: DiffID) -> ImageLayer:
+            await imported.fetch(imported.blobs[diff_id])
+            return await self._content.unpack(imported.blobs[diff_id], diff_id, None, build.hold)
+
+        async with build.showing(f"loading cached layers of {name}", self._context.clock):
+            return tuple([tuple(await together(fetch, output)) for output in imported.step.layers])
+
+    async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
+        """Return the client's for a registry."""
+        return _given(build, reference) or await self._sessions.credentials(build, reference)
+
+    async def resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
+        """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
+        or PortError."""
+        scheme = f"{LAYOUT if query.layout else IMAGE}://"
+        allowed = source_policy.checked(Source(identifier=scheme + query.reference), build.settings.policy)
+        name = allowed.identifier.removeprefix(scheme)
         if query.layout is not None:
-            return Unresolved(message="OCI layouts of the client are not supported")
-        try:
-            state = await self.image(query.reference, build, _own(query.platform), mode=query.mode)
-        except (Rejected, PortError) as error:
-            return Unresolved(message=error.message)
+            *_, config = await self._in_layout(name, query.layout, build, query.platform)
+            return ResolvedImage(reference=name, digest=parse_reference(name).digest, config=config)
+        state = await self._present(name, build, _own(query.platform), shown, query.mode)
         assert state.config is not None, "an image that is there has a configuration"
-        return ResolvedImage(
-            reference=query.reference,
-            digest=_digest_in(state, parse_reference(query.reference)),
-            config=await self._blobs.read(state.config.digest),
-        )
+        config = await self._content.blobs.read(state.config.digest)
+        return ResolvedImage(reference=name, digest=_digest_in(state, parse_reference(name)), config=config)
 
-    async def image(self, name: str, build: Build, platform: Platform, mode: str = "default") -> ImageState:
+    async def _present(self, name: str, build: Build, platform: Platform, shown: Shown, mode: str = "") -> ImageState:
         """Return the image with a name or digest. It is pulled if it is missing, or if the newest is requested."""
         resolved = self._context.views.images.get(build.resolved.get((name, platform), ImageID("")))
         if resolved is not None:
@@ -126,17 +166,11 @@ class Sources:
         found = None if pull else self._local(name, platform)
         if found is not None:
             return found
-        if mode == "local":
-            raise Rejected(Reason.NOT_FOUND, f"No such image: {name}")
         reference = parse_reference(name).with_default_tag()
         build.pulled.add(name)
-
-        async def ignore(_message: object) -> None:
-            """The vertex itself shows that the image is resolved."""
-
-        credentials = _given(build, reference) or await self._credentials(build, reference)
+        credentials = await self.credentials(build, reference)
         wanted = PullRequest(reference=reference, platform=platform, credentials=credentials, is_preferred=True)
-        image_id = await self._images.pull(wanted, ignore, build.cause)
+        image_id = await self._images.pull(wanted, shown.transfer, build.cause)
         build.resolved[name, platform] = image_id
         state = self._context.views.images.get(image_id)
         if state is None:
@@ -155,6 +189,20 @@ class Sources:
         except Rejected:
             return None
         return found if found.status is ImageStatus.READY else None
+
+
+def layout_of(source: Source) -> tuple[str, str] | None:
+    """Return (session, store) of a source in an OCI layout of the client."""
+    if not source.identifier.startswith(f"{LAYOUT}://"):
+        return None
+    return source.attributes.get("oci.session", ""), source.attributes.get("oci.store", "")
+
+
+def _stacked(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...], digest: str) -> Result:
+    build.layers |= {layer.chain_id: layer for layer in layers}
+    build.pins[vertex.digest] = Pin(vertex=vertex, digest=digest)
+    chain = tuple(layer.chain_id for layer in layers)
+    return Result(outputs=(chain,), key=source_ingredients(vertex, chain[-1] if chain else "").key)
 
 
 def _own(platform: WirePlatform) -> Platform:

@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.image import ImageLayer
 from engine.aggregates.values.config import HostConfig, Ulimit
 from engine.build.graph import Graph, Resources
 from engine.build.operations import (
@@ -42,6 +43,7 @@ from engine.build.operations import (
 from engine.config.builder import BuilderConfig
 from engine.drivers.ports.build_trees import BuildTrees, Tree
 from engine.drivers.ports.runtime import Exit
+from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
 from engine.reactors.build.processes import OnOutput, Run, StepProcesses
 from engine.reactors.build.results import Build
@@ -51,6 +53,13 @@ from engine.reactors.tasks import Turns
 
 SHM_BYTES = 64 << 20
 HOST_NETWORK, INSECURE = "network.host", "security.insecure"
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """Takes the place of an operation whose result an imported cache has. layers: for each output, what lies on the
+    input with the same number."""
+
+    layers: tuple[tuple[ImageLayer, ...], ...]
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +73,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     network: str = ""
     entitlements: frozenset[str] = frozenset()
     resources: Resources | None = None
+    instead: Restore | None = None
 
 
 def network_of(operation: object, given: str) -> str:
@@ -90,9 +100,25 @@ class Steps:
             case Merge():
                 return (_merged([_tree(task.inputs, one.input) for one in operation.inputs]),)
             case Diff():
-                return (_difference(operation, task.inputs),)
-            case _:
-                raise Rejected(Reason.NOT_IMPLEMENTED, "graphs made by a build of their own are not supported")
+                return (await self._difference(operation, task),)
+            case Restore():
+                return tuple(
+                    [await self._restored(*each, task) for each in zip(task.inputs, operation.layers, strict=True)]
+                )
+        raise AssertionError("the solver fetches sources and solves nested builds")
+
+    async def _difference(self, operation: Diff, task: Task) -> Tree:
+        lower, upper = (_tree(task.inputs, one.input if one else NONE) for one in (operation.lower, operation.upper))
+        if upper[: len(lower)] == lower:
+            return upper[len(lower) :]
+        await self._trees.subtract(part := task.new_part(), lower, upper)
+        return (part,)
+
+    async def _restored(self, tree: Tree, layers: Sequence[ImageLayer], task: Task) -> Tree:
+        for layer in layers:
+            tree = (*tree, task.new_part())
+            await self._trees.restore(tree[-1], layer.chain_id, ImportedLayer(diff_id=layer.diff_id, blob=layer.blob))
+        return tree
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
@@ -101,6 +127,9 @@ class Steps:
         process = operation.process
         assert process is not None, "the graph was checked"
         _check_entitlements(operation, task.entitlements)
+        for device in operation.devices:
+            if not device.optional:
+                raise Rejected(Reason.NOT_IMPLEMENTED, f"required device {device.name}: CDI devices are not supported")
         root = next(mount for mount in operation.mounts if mount.dest == "/")
         try:
             outputs, exited = await self._run(operation, process, root, task, on_output)
@@ -301,9 +330,13 @@ def cleared_caches(graph: Graph) -> frozenset[str]:
 
 
 def _bound(mount: Mount, source: str) -> dict[str, Any]:
+    return bind_mount(source, mount.dest, readonly=mount.readonly)
+
+
+def bind_mount(source: str, destination: str, *, readonly: bool) -> dict[str, object]:
     """Return an entry of an OCI spec for a path of the host."""
-    options = ["bind", "rprivate", *(["ro"] if mount.readonly else [])]
-    return {"destination": mount.dest, "type": "bind", "source": source, "options": options}
+    options = ["bind", "rprivate", *(["ro"] if readonly else [])]
+    return {"destination": destination, "type": "bind", "source": source, "options": options}
 
 
 def _tree(trees: Sequence[Tree], index: int) -> Tree:
@@ -370,20 +403,9 @@ def _host_config(process: Process, operation: Exec, root: Mount, limits: Resourc
 
 
 def _merged(trees: Sequence[Tree]) -> Tree:
-    """Stack the trees. A part can occur only once."""
-    merged: Tree = ()
-    for tree in trees:
-        if set(merged) & set(tree):
-            raise Rejected(Reason.NOT_IMPLEMENTED, "merging trees that have layers in common is not supported")
-        merged = (*merged, *tree)
-    return merged
-
-
-def _difference(operation: Diff, inputs: Sequence[Tree]) -> Tree:
-    lower, upper = (_tree(inputs, one.input if one else NONE) for one in (operation.lower, operation.upper))
-    if upper[: len(lower)] != lower:
-        raise Rejected(Reason.NOT_IMPLEMENTED, "the difference of trees that do not lie on each other is not supported")
-    return upper[len(lower) :]
+    """Stack the trees. An overlay takes a part only once; its topmost occurrence hides the others anyway."""
+    topmost_first = dict.fromkeys(part for tree in reversed(trees) for part in reversed(tree))
+    return tuple(reversed(topmost_first))
 
 
 def _groups(actions: Sequence[FileAction], inputs: int) -> list[list[FileAction]]:

@@ -53,15 +53,17 @@ class Additions:
         cause: Cause,
         names: Sequence[Reference] = (),
         repository_digests: Sequence[Reference] = (),
+        first: Sequence[Command] = (),
         also: Sequence[Command] = (),
         belonging: Belonging | None = None,
     ) -> None:
-        """Add an image with its names, and `also`, in one transaction. Waits for a removal of the same image to end."""
+        """Add an image with its names in one transaction, after `first` and before `also`. Waits for a removal of the
+        same image to end."""
         while True:
             await self._until_not_removing(image.image_id)
             try:
                 async with self._moving:
-                    commands = (image, *self._memberships(image, belonging))
+                    commands = (*first, image, *self._memberships(image, belonging))
                     moves = self._moves(image, (*names, *repository_digests), belonging)
                     await self._append((*commands, *moves, *also), cause)
             except Rejected as error:
@@ -92,7 +94,7 @@ class Additions:
             ]
             if state is None or not others:
                 return
-            heir = min(others, key=lambda other: self._rank(other.platform)).image_id
+            heir = min(others, key=lambda other: self.rank(other.platform)).image_id
             commands: list[Command] = []
             for name in sorted(state.references):
                 if state.tagged_indexes.get(name) == index:
@@ -140,9 +142,9 @@ class Additions:
             owner.manifest is not None and owner.manifest.digest in belonging.manifests
         )
         ready = owner.status is ImageStatus.READY and owner.image_id != image.image_id
-        return here and ready and self._rank(owner.platform) < self._rank(image.platform)
+        return here and ready and self.rank(owner.platform) < self.rank(image.platform)
 
-    def _rank(self, platform: Platform | None) -> int:
+    def rank(self, platform: Platform | None) -> int:
         """Return 0 for the host's own platform. Platforms that cannot run here share the last rank."""
         return self._ranks.get(platform.normalized, len(self._ranks)) if platform is not None else len(self._ranks)
 

@@ -36,6 +36,8 @@ class Arrivals:
                     await self._discard_unused(hold)
 
     async def _discard_unused(self, hold: Hold) -> None:
+        if not hold.keys:
+            return
         async with self._holds.lock:
             needed, stacked = used(self._context)
             spare = [

@@ -12,7 +12,7 @@ import trio
 
 from engine.aggregates.decider import Cause, Rejected
 from engine.aggregates.image import ImageLayer, RecordCompressedLayer
-from engine.aggregates.values.descriptor import DOCKER_LAYER, OCI_LAYER, Descriptor
+from engine.aggregates.values.descriptor import DOCKER_LAYER, GZIP, OCI_LAYER, Codec, Descriptor, codec_of
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.reactors.base import ReactorContext
 from engine.reactors.images.holds import Hold
@@ -27,6 +27,7 @@ class Compression:
         self._blobs = context.ports.blobs
         self._archives = context.ports.archives
         self._turns = Turns()
+        self._places = trio.CapacityLimiter(4)
 
     async def of(self, layer: ImageLayer, image_id: ImageID, hold: Hold, cause: Cause) -> Descriptor:
         """Return the blob to push for a layer of an image, and hold it. It is the layer's own if that is compressed. If
@@ -40,6 +41,14 @@ class Compression:
             with trio.CancelScope(shield=True), suppress(Rejected):
                 await self._context.application.execute(record, cause=cause)
         return blob
+
+    async def encoded(self, blob: Descriptor, codec: Codec, hold: Hold) -> Descriptor:
+        """Return a held layer with a codec, and hold it. Nothing is recorded."""
+        if codec_of(blob) == codec.name or not (codec.is_forced or blob.media_type in UNCOMPRESSED):
+            return blob
+        async with self._places:
+            known = await self._remembered(blob.digest, hold) if codec == GZIP else None
+            return known or await self._archives.compress_layer(blob.digest, hold.add, codec=codec)
 
     async def _remembered(self, layer: Digest, hold: Hold) -> Descriptor | None:
         """Return the blob with which any image with this layer was pushed."""

@@ -55,8 +55,9 @@ class Pushes:
         self._compression = compression
         self._arrivals = arrivals
 
-    async def push(self, request: PushRequest, emit: Emit, cause: Cause) -> None:
-        """Push a tag, or without one every tag of the repository.
+    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
+        """Push a tag, or without one every tag of the repository. built: what a build holds; it is pushed instead,
+        by its digest if there is no tag.
 
         Raises Rejected, PortError, both after the first message. Cancelled with its client; the registry keeps the
         content that it has received, without a name.
@@ -73,8 +74,8 @@ class Pushes:
                     cause=transfer.cause,
                 )
                 pushed = []
-                for tag in self._tags(reference):
-                    target = await self._targets.of(tag, request.platform, hold)
+                for tag in (reference,) if built else self._tags(reference):
+                    target = built or await self._targets.of(tag, request.platform, hold)
                     pushed.append(await self._one(tag, target, sending, emit))
             with trio.CancelScope(shield=True):
                 done = ReportTransferDone(transfer_id=transfer.transfer_id, images=tuple(dict.fromkeys(pushed)))
@@ -106,6 +107,11 @@ class Pushes:
         for state, manifest in target.images:
             place = reference if top is None else replace(reference, tag="")
             sent = await self._image(place, state, manifest, sending)
+        for attestation, *blobs in target.attestations:
+            for blob in blobs:
+                await sending.layers.send(blob)
+            body = await self._blobs.read(attestation.digest)
+            await self._uploads.registry.push_manifest(place, attestation, body, sending.credentials)
         if top is None:
             top = sent
         else:

@@ -26,12 +26,14 @@ from engine.reactors.images.image_configs import ImageConfigs
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
     """What to push with one name. named: the image with the name; images: each with its received manifest, None if the
-    engine creates one; index: of all of them; instead_of: an index that would be pushed if it were complete."""
+    engine creates one; index: of all of them; instead_of: an index that would be pushed if it were complete;
+    attestations: of the index, each a manifest followed by its blobs."""
 
     named: ImageState
     images: tuple[tuple[ImageState, Descriptor | None], ...]
     index: Descriptor | None = None
     instead_of: Descriptor | None = None
+    attestations: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class Targets:
@@ -55,9 +57,10 @@ class Targets:
         parts = self._views.of_index(member.index.digest)
         for part in parts:
             await hold.add(blobs=part.blobs)
-        whole = await self._whole(member.index.digest, parts)
+        attestations = tuple(filter(None, (part.indexes[member.index.digest].attestations for part in parts)))
+        whole = await self._whole(member.index.digest, parts, {blobs[0].digest for blobs in attestations})
         if whole:
-            return Target(named=named, images=whole, index=member.index)
+            return Target(named=named, images=whole, index=member.index, attestations=attestations)
         runs = named.platform is not None and named.platform.normalized in fallbacks(self._host)
         if len(parts) > 1 and not runs:
             words = "multiple matching manifests found but no specific platform requested"
@@ -75,15 +78,16 @@ class Targets:
         return state
 
     async def _whole(
-        self, index: Digest, parts: Sequence[ImageState]
+        self, index: Digest, parts: Sequence[ImageState], attestations: set[Digest]
     ) -> tuple[tuple[ImageState, Descriptor | None], ...]:
         """Return every image of an index, in its order; nothing if one is missing or has another manifest."""
         by_manifest = {
             part.manifest.digest: part
-            for part in parts
+            for part in (each.as_in(index) for each in parts)
             if part.manifest is not None and part.status is ImageStatus.READY
         }
-        wanted = [Digest(entry["digest"]) for entry in await self._indexes.entries(index)]
+        entries = await self._indexes.entries(index)
+        wanted = [Digest(entry["digest"]) for entry in entries if entry["digest"] not in attestations]
         if not all(digest in by_manifest for digest in wanted):
             return ()
         return tuple((by_manifest[digest], by_manifest[digest].manifest) for digest in wanted)

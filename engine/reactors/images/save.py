@@ -30,7 +30,7 @@ class _Chosen:
         self._indexes: dict[Digest, tuple[Descriptor, list[str]]] = {}
 
     def add(self, state: ImageState, reference: str) -> None:
-        self.states[state.image_id] = state
+        self.states.setdefault(state.image_id, state)
         self._asked.add(state.image_id)
         names = self._names.setdefault(state.image_id, [])
         if reference and reference not in names:
@@ -38,7 +38,7 @@ class _Chosen:
 
     def add_index(self, index: Descriptor, reference: str, parts: Sequence[ImageState]) -> None:
         for part in parts:
-            self.states.setdefault(part.image_id, part)
+            self.states[part.image_id] = part.as_in(index.digest)
         _, names = self._indexes.setdefault(index.digest, (index, []))
         if reference not in names:
             names.append(reference)
@@ -50,7 +50,15 @@ class _Chosen:
         )
 
     def indexes(self) -> tuple[SavedIndex, ...]:
-        return tuple(SavedIndex(index=index, references=tuple(names)) for index, names in self._indexes.values())
+        members = [member for state in self.states.values() for member in state.indexes.values()]
+        return tuple(
+            SavedIndex(
+                index=index,
+                references=tuple(names),
+                blobs=tuple(blob for member in members if member.index == index for blob in member.attestations),
+            )
+            for index, names in self._indexes.values()
+        )
 
 
 class Saves:
@@ -100,7 +108,7 @@ class Saves:
                 parts = [part for part in parts if part.image_id in wanted]
                 state = state if state.image_id in wanted else next(iter(wanted.values()))
             chosen.add(state, reference)
-            if index is not None and len(parts) > 1:
+            if index is not None and (len(parts) > 1 or state.indexes[index].attestations):
                 chosen.add_index(state.indexes[index].index, reference, parts)
 
     def _meant(self, name: str) -> list[tuple[ImageState, str]]:

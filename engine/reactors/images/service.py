@@ -37,7 +37,7 @@ from engine.reactors.images.layers import Emit
 from engine.reactors.images.load import Loads
 from engine.reactors.images.pull import Pulls
 from engine.reactors.images.push import Pushes
-from engine.reactors.images.push_targets import Targets
+from engine.reactors.images.push_targets import Target, Targets
 from engine.reactors.images.removal import Collector, ImageReactor
 from engine.reactors.images.save import Saves
 from engine.reactors.images.transfers import LEASE_KEPT_NS, NAME
@@ -70,7 +70,8 @@ class Images:
         targets = Targets(context.views.images, blobs, self.configs, self.host_platform)
         self.arrivals = Arrivals(context, self.holds, discards)
         self._pulls = Pulls(context, self.downloads, self.additions, self.holds)
-        self._pushes = Pushes(context, self._uploads, targets, Compression(context), self.arrivals)
+        self.compression = Compression(context)
+        self._pushes = Pushes(context, self._uploads, targets, self.compression, self.arrivals)
         self._loads = Loads(context, self.additions, self.holds, self.arrivals)
         self._commits = Commits(context, self.additions, self.arrivals)
         self._saves = Saves(context, self.holds)
@@ -131,8 +132,8 @@ class Images:
         async with self._cleared_after_failure():
             return await self._pulls.pull(request, emit, cause)
 
-    async def push(self, request: PushRequest, emit: Emit, cause: Cause) -> None:
-        await self._pushes.push(request, emit, cause)
+    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
+        await self._pushes.push(request, emit, cause, built)
 
     async def load(
         self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause

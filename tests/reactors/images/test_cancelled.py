@@ -16,7 +16,7 @@ from engine.aggregates.values.commit import CommitRequest
 from engine.aggregates.values.reference import parse
 from engine.planning.build_requests import ArchiveBuild
 from engine.planning.image_requests import ImportRequest, LoadRequest, PullRequest
-from engine.reactors.build.service import Builds
+from engine.reactors.build.standby import Builder
 from engine.reactors.images.leases import transfers
 from engine.reactors.images.removal import used
 from tests.api.test_images import container
@@ -38,8 +38,9 @@ async def ignore(_message: object) -> None:
 
 
 async def build(engine: TestEngine, nursery: trio.Nursery) -> Operation:
-    builds = Builds(engine.reactor_context, engine.images)
-    await nursery.start(builds.run, 0)
+    builder = Builder(engine.reactor_context, engine.images)
+    await nursery.start(builder.run, 0)
+    builds = await builder.service()
     context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /f\nCOPY f /g\n", "f": b"text"})
     wish = ArchiveBuild(options={"filename": "Dockerfile"}, names=(NAME,))
     return lambda: builds.build_archive(wish, once(context), ignore, CAUSE)

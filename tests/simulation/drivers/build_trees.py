@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import fnmatch
 import hashlib
 import io
@@ -15,6 +16,7 @@ from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build.keys import Selection
+from engine.build.messages import Stat
 from engine.build.operations import Copy, FileAction
 from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
 from engine.drivers.ports.runtime import RootFilesystem
@@ -112,7 +114,26 @@ class SimulatedBuildTrees(Port):
         found = {path: files[path.strip("/")] for path in paths if path.strip("/") in files}
         return {path: body[offset : offset + length if length else None] for path, body in found.items()}
 
-    async def pack(self, part: Part, claim: Claim) -> ImportedLayer:
+    async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
+        files = self._selected(tree, path)
+        if not files:
+            raise PortError("list", f"lstat {path}: no such file or directory", fault=Fault.NOT_FOUND)
+        found = (Stat(path=name.rpartition("/")[2], size=len(body)) for name, body in sorted(files.items()))
+        return tuple(one for one in found if fnmatch.fnmatch(one.path, pattern or "*"))
+
+    async def checksums(self, tree: Tree) -> Mapping[str, str]:
+        return {path: f"sha256:{hashlib.sha256(body).hexdigest()}" for path, body in self._files(tree).items()}
+
+    async def archive_time(self, part: Part) -> int:
+        raise PortError("read archive", "this machine's files have no times", fault=Fault.NOT_IMPLEMENTED)
+
+    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
+        await self.write(part, dict(self._files(upper).items() - self._files(lower).items()))
+
+    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
+        await self.write(part, dict(ast.literal_eval(self.machine.blobs[imported.blob.digest].decode())))
+
+    async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
         self._check((part,))
         body = repr(sorted(self.machine.parts[part].items())).encode()
         digest = Digest("sha256:" + hashlib.sha256(body).hexdigest())

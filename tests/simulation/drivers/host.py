@@ -41,6 +41,9 @@ class SimulatedHost:
     def file_system(self, path: str) -> str:
         return "extfs"
 
+    def emulated(self) -> tuple[str, ...]:
+        return ()
+
     def cpu_usage(self) -> tuple[int, int]:
         return 0, 2
 

@@ -11,7 +11,7 @@ Does not unpack layers, but reports possible layers to speculative_unpack.py.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import Any, cast
 
@@ -19,7 +19,15 @@ import msgspec
 import trio
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.values.descriptor import DOCKER_LAYER_GZIP, DOCKER_MANIFEST, OCI_INDEX, Descriptor, descriptor_of
+from engine.aggregates.values.descriptor import (
+    DOCKER_LAYERS,
+    DOCKER_MANIFEST,
+    GZIP,
+    OCI_INDEX,
+    Codec,
+    Descriptor,
+    descriptor_of,
+)
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.manifest import Manifest, parse_manifest, render_manifest
 from engine.aggregates.values.platform import Platform
@@ -103,13 +111,16 @@ class LinuxImageArchives:
         blob = Descriptor(media_type=LAYER_TAR, digest=Digest(found["digest"]), size=found["size"])
         return ImportedLayer(diff_id=found["digest"], blob=blob)
 
-    async def compress_layer(self, blob: Digest, claim: Claim, progress: Progress | None = None) -> Descriptor:
+    async def compress_layer(
+        self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
+    ) -> Descriptor:
         with self._temporary("compress") as directory:
             path = f"{directory}/layer"
-            found = await feed(self._workers, "compress_layer", {"file": path}, self._blobs.stream(blob), progress)
+            fields = {"file": path, "codec": codec.name, "level": codec.level}
+            found = await feed(self._workers, "compress_layer", fields, self._blobs.stream(blob), progress)
             await claim([Digest(found["digest"])])
             await self._adopt(path, Digest(found["digest"]))
-        return Descriptor(media_type=DOCKER_LAYER_GZIP, digest=Digest(found["digest"]), size=found["size"])
+        return Descriptor(media_type=DOCKER_LAYERS[codec.name], digest=Digest(found["digest"]), size=found["size"])
 
     async def save(
         self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()
@@ -129,11 +140,12 @@ class LinuxImageArchives:
                         yield chunk
             own = [reference for reference in image.references if reference not in by_index]
             if own or not (image.references or image.part):
-                entries += _index_entries(manifest, own)
+                entries += _index_entries(manifest, own, image.annotations)
         for one in indexes:
-            async for chunk in self._blob(one.index.digest):
-                yield chunk
-            entries += _index_entries(one.index, one.references)
+            for blob in dict.fromkeys((*one.blobs, one.index)):
+                async for chunk in self._blob(blob.digest):
+                    yield chunk
+            entries += _index_entries(one.index, one.references, one.annotations)
         for name, body in _tables(entries, images):
             yield _small(name, body)
         yield RECORD_END
@@ -194,15 +206,15 @@ def _described(body: bytes, said: Descriptor | None) -> Descriptor:
     return descriptor_of(body, manifest.media_type)
 
 
-def _index_entries(manifest: Descriptor, references: Sequence[str]) -> list[dict[str, Any]]:
+def _index_entries(manifest: Descriptor, references: Sequence[str], notes: Mapping[str, str]) -> list[dict[str, Any]]:
     """Return one entry per name, as containerd's exporter writes them."""
     entry = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size}
     named = []
     for text in references:
         reference = parse_reference(text)
         annotations = {"io.containerd.image.name": str(reference), "org.opencontainers.image.ref.name": reference.tag}
-        named.append({**entry, "annotations": annotations})
-    return named or [entry]
+        named.append({**entry, "annotations": {**annotations, **notes}})
+    return named or [{**entry, "annotations": notes} if notes else entry]
 
 
 def _tables(entries: Sequence[dict[str, Any]], images: Sequence[SavedImage]) -> Iterator[tuple[str, bytes]]:

@@ -30,7 +30,8 @@ from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build.keys import Selection
-from engine.build.operations import Copy, FileAction, MakeDirectory
+from engine.build.operations import Copy, FileAction, MakeDirectory, Stat
+from engine.build.wire import decode
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
@@ -64,6 +65,8 @@ class LinuxBuildTrees:
         self._workers = workers
         self._limiter = limiter
         self._whole = whole
+        self._tasks = trio.CapacityLimiter(max(2, len(os.sched_getaffinity(0))))
+        """Limits the workers: a graph may have thousands of vertices that are ready."""
         own = hashlib.sha256(os.path.abspath(places.data_root).encode()).hexdigest()[:16]
         self._unlisted: set[str] = set()
         """Parts that will never be a step's."""
@@ -202,7 +205,12 @@ class LinuxBuildTrees:
             await trio.Path(f"{directory}/{_RECEIVED}").touch()
         if outcome["unchanged"]:
             await self.discard(part)
-        return Received(is_new=not outcome["unchanged"], changed=outcome["changed"], names=tuple(outcome["names"]))
+        return Received(
+            is_new=not outcome["unchanged"],
+            size=outcome["size"],
+            changed=outcome["changed"],
+            names=tuple(outcome["names"]),
+        )
 
     async def send(self, tree: Tree, peer: Peer) -> None:
         with self._place("send") as place:
@@ -270,9 +278,31 @@ class LinuxBuildTrees:
         finally:
             self._places.discard(directory)
 
-    async def pack(self, part: Part, claim: Claim) -> ImportedLayer:
+    async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
+        given = {"lowers": self.directories(tree), "path": path, "inside": inside, "pattern": pattern}
+        entries = (decode(base64.b64decode(one), Stat) for one in await self._run("list_entries", given))
+        return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
+
+    async def checksums(self, tree: Tree) -> Mapping[str, str]:
+        return dict(await self._run("checksum_files", {"lowers": self.directories(tree)}))
+
+    async def archive_time(self, part: Part) -> int:
+        return int(await self._run("newest_in_archive", {"directory": self.directories((part,))[0]}))
+
+    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
+        given = {"lower": self.directories(lower), "upper": self.directories(upper)}
+        async with self._making(part, given["upper"]) as directory:
+            await self._run("subtract_tree", {**given, "directory": f"{directory}/diff"})
+
+    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
+        async with self._making(part, ()) as directory:
+            await self._run("link_tree", {"source": self.directories((layer,))[0], "target": f"{directory}/diff"})
+            with as_port_error("restore step"):
+                await trio.Path(f"{directory}/{_LAYER}").write_bytes(msgspec.json.encode(imported))
+
+    async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
         """The blob is recorded beside the part."""
-        noted = f"{self._places.built(part)}/{_LAYER}"
+        noted = f"{self._places.built(part)}/{_LAYER}" + ("" if latest_s is None else f".{latest_s}")
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
             known = msgspec.json.decode(await trio.Path(noted).read_bytes(), type=ImportedLayer)
             await claim([known.blob.digest])
@@ -280,7 +310,12 @@ class LinuxBuildTrees:
                 return known
         with as_port_error("pack layer"):
             destination = self._places.new_temporary("diff")
-        fields = {"upper": f"{self._places.built(part)}/diff", "lowers": [], "destination": destination}
+        fields: dict[str, object] = {
+            "upper": f"{self._places.built(part)}/diff",
+            "lowers": [],
+            "destination": destination,
+            "latest_s": latest_s,
+        }
         try:
             found = await self._run("diff_archive", fields, fields)
             digest = Digest(found["digest"])
@@ -370,12 +405,13 @@ class LinuxBuildTrees:
     async def _run(self, task: str, given: Mapping[str, Any], small: Mapping[str, Any] | None = None) -> Any:
         """Run a task in a worker that stays for the next one. Large fields are passed through a file in memory. small:
         fields that tasks of other modules take as arguments."""
-        with self._place(task) as place:
-            data = as_data(given)
-            try:
-                return await self._workers.run_next(task, {"place": place, **(small or {})}, data=data)
-            finally:
-                os.close(data)
+        async with self._tasks:
+            with self._place(task) as place:
+                data = as_data(given)
+                try:
+                    return await self._workers.run_next(task, {"place": place, **(small or {})}, data=data)
+                finally:
+                    os.close(data)
 
     @contextlib.contextmanager
     def _place(self, what: str) -> Iterator[str]:

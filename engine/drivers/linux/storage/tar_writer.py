@@ -80,8 +80,9 @@ def left_out() -> Iterator[None]:
 class TreeWriter:
     """Writes entries to a file descriptor (a pipe or a file), in the order of the calls. `finish` ends the archive."""
 
-    def __init__(self, fd: int, *, hidden: Collection[bytes] = ()) -> None:
-        """hidden: directories whose contents are omitted."""
+    def __init__(self, fd: int, *, hidden: Collection[bytes] = (), latest_s: int | None = None) -> None:
+        """hidden: directories whose contents are omitted. latest_s: replaces later times."""
+        self._latest_s = latest_s
         self._fd = fd
         self._hidden = frozenset(hidden)
         self._waiting = bytearray()
@@ -121,7 +122,7 @@ class TreeWriter:
                     uid=found.st_uid,
                     gid=found.st_gid,
                     size=size,
-                    mtime_s=found.st_mtime_ns // 1_000_000_000,
+                    mtime_s=self.time_of(found),
                     link=first if first is not None else os.readlink(source) if kind == b"2" else b"",
                     device=(os.major(found.st_rdev), os.minor(found.st_rdev)) if kind in b"34" else (0, 0),
                     xattrs=_xattrs(source, keep_xattr or _portable) if first is None else None,
@@ -134,6 +135,11 @@ class TreeWriter:
         finally:
             if fd >= 0:
                 os.close(fd)
+
+    def time_of(self, found: os.stat_result) -> int:
+        """Return the time of a file's entry, in seconds."""
+        mtime_s = found.st_mtime_ns // 1_000_000_000
+        return mtime_s if self._latest_s is None else min(mtime_s, self._latest_s)
 
     def raw(self, block: bytes) -> None:
         """Add bytes that are a complete entry."""

@@ -14,7 +14,7 @@ import json
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.storage import kernel
@@ -42,7 +42,7 @@ def edit_tree(fields: EditFields) -> None:
     """Apply file operations to one tree, in order. fields: place (an empty directory). stdin: lowers (topmost first),
     upper, work; sources: further trees, each a list of directories; actions, each with its `kind`, `source` (an index
     into sources, -1 for none) and the fields of engine/build/operations.py."""
-    fields |= json.loads(_stdin())
+    fields = with_stdin(fields)
     actions = fields["actions"]
     with stage_of(fields["place"]) as stage:
         target = stage.writable(fields["lowers"], fields["upper"], fields["work"])
@@ -53,9 +53,6 @@ def edit_tree(fields: EditFields) -> None:
             linked = all(each["kind"] == "copy" for each in actions[number:]) and _is_plain(action, fields)
             _PERFORMERS[action["kind"]](action, target, sources, links if linked else None)
         held = {parent: _copied_up(target, parent) for parent in dict.fromkeys(split(place)[0] for place in links)}
-        target.close()
-        for source in sources:
-            source.close()
     if links:
         _make_links(fields["upper"], links, held)
 
@@ -63,7 +60,7 @@ def edit_tree(fields: EditFields) -> None:
 def digest_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
     """Return {digest} for each selection; "" if nothing exists there. fields: place. stdin: lowers; noted: see
     TreeDigest; selections: {path, follow_symlink, wildcard, include, exclude}."""
-    fields |= json.loads(_stdin())
+    fields = with_stdin(fields)
     with stage_of(fields["place"]) as stage:
         root = stage.readable(fields["lowers"])
         digests = TreeDigest(root, noted=fields["noted"])
@@ -80,7 +77,7 @@ def digest_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
 def read_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
     """Return {data (base64), error ("" or the reason)} for each path. fields: place. stdin: lowers, paths, offset,
     length (0 for the whole file)."""
-    fields |= json.loads(_stdin())
+    fields = with_stdin(fields)
     with stage_of(fields["place"]) as stage:
         root = stage.readable(fields["lowers"])
         return [_read(root, path, fields["offset"], fields["length"]) for path in fields["paths"]]
@@ -116,7 +113,7 @@ def archive_tree(fields: dict[str, Any]) -> None:
 def link_tree(fields: dict[str, Any]) -> int:
     """Make the target the same tree as the source, with hard links instead of files. Returns the bytes of its files.
     stdin: source, target (exists, empty)."""
-    fields = json.loads(_stdin())
+    fields = with_stdin(fields)
     return _link_directory(fields["source"], fields["target"])
 
 
@@ -139,15 +136,22 @@ def _link_directory(source: str, target: str) -> int:
     return size
 
 
+def _open_regular(root: Root, path: bytes) -> int | None:
+    """Return None for other files, without opening them: an image may contain the node of a device of the host."""
+    place = root.resolve(path)
+    found = root.stat(place)
+    return root.open(place, os.O_RDONLY) if found is None or stat.S_ISREG(found.st_mode) else None
+
+
 def _read(root: Root, path: str, offset: int, length: int) -> dict[str, Any]:
     try:
-        fd = root.open(root.resolve(os.fsencode(path)), os.O_RDONLY | os.O_NONBLOCK)
+        fd = _open_regular(root, os.fsencode(path))
     except OSError as error:
         return {"data": "", "error": (error.strerror or "").lower()}
+    if fd is None:
+        return {"data": "", "error": "not a regular file"}
     with open(fd, "rb") as file:
         found = os.fstat(fd)
-        if not stat.S_ISREG(found.st_mode):
-            return {"data": "", "error": "is a directory" if stat.S_ISDIR(found.st_mode) else "not a regular file"}
         if not length and found.st_size - offset > _READ_BYTES_MAX:
             raise TaskError("invalid", f"{path} is larger than {_READ_BYTES_MAX} bytes")
         file.seek(offset)
@@ -164,24 +168,29 @@ class Stage:
         self._place = place
         self._mounts: list[str] = []
         self._private = False
+        self._roots: list[Root] = []
 
     def writable(self, lowers: list[str], upper: str, work: str) -> Root:
         """Mounted volatile, because an unfinished tree is not used again after a power failure."""
         if not lowers:
-            return Root(upper)
+            return self._root(upper)
         target = self._mount_point()
         kernel.mount_overlay(target, tuple(lowers), upper, work, volatile=True)
         self._mounts.append(target)
-        return Root(target)
+        return self._root(target)
 
     def readable(self, lowers: list[str]) -> Root:
         if len(lowers) == 1:
-            return Root(lowers[0])
+            return self._root(lowers[0])
         target = self._mount_point()
         if lowers:
             kernel.mount_overlay(target, tuple(lowers), "", "", volatile=False)
             self._mounts.append(target)
-        return Root(target)
+        return self._root(target)
+
+    def _root(self, path: str) -> Root:
+        self._roots.append(Root(path))
+        return self._roots[-1]
 
     def _mount_point(self) -> str:
         if not self._private:
@@ -194,6 +203,8 @@ class Stage:
         return target
 
     def end(self) -> None:
+        for root in self._roots:
+            root.close()
         for target in reversed(self._mounts):
             kernel.umount(target, kernel.MNT_DETACH)
         if self._private:
@@ -331,6 +342,9 @@ def _make_directory(action: Action, target: Root, sources: list[Root], _links: L
 def _make_file(action: Action, target: Root, sources: list[Root], _links: Links) -> None:
     place = target.resolve(os.fsencode(action["path"]))
     parent, base = split(place)
+    there = target.stat(place)
+    if there is not None and not stat.S_ISREG(there.st_mode):  # the data would go to a device of the host
+        raise TaskError("invalid", f"open {action['path']}: not a regular file")
     fd = target.directory(parent)
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -413,12 +427,12 @@ def _row(named: NamedOwner, path: str, target: Root, sources: list[Root]) -> lis
     """Return the fields of a name's line; an empty list if the name does not exist."""
     root = target if named["input"] < 0 else sources[named["input"]]
     try:
-        fd = root.open(root.resolve(path.encode()), os.O_RDONLY | os.O_NONBLOCK)
+        fd = _open_regular(root, path.encode())
     except (FileNotFoundError, NotADirectoryError):
         return []
+    if fd is None:
+        raise TaskError("invalid", f"/{path} is not a regular file")
     with open(fd, "rb") as file:
-        if not stat.S_ISREG(os.fstat(fd).st_mode):
-            raise TaskError("invalid", f"/{path} is not a regular file")
         text = file.read(_USER_FILE_BYTES_MAX + 1)
     if len(text) > _USER_FILE_BYTES_MAX:
         raise TaskError("invalid", f'"/{path}" exceeds {_USER_FILE_BYTES_MAX} bytes')
@@ -429,6 +443,7 @@ def _row(named: NamedOwner, path: str, target: Root, sources: list[Root]) -> lis
     return []
 
 
-def _stdin() -> bytes:
+def with_stdin(fields: Mapping[str, object]) -> Any:
+    """Return a task's fields together with the large ones."""
     with io.FileIO(0, closefd=False) as file:
-        return file.readall()
+        return {**fields, **json.loads(file.readall())}

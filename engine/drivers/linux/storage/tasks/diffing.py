@@ -43,7 +43,7 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
     """Write the changes as a layer and return {digest, size}. fields: as in `changes`, and destination. The file is
     synced, because it becomes a blob by a rename."""
     with open(fields["destination"], "xb+") as file:
-        writer = TreeWriter(file.fileno())
+        writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
         if fields.get("whole"):
             archive_compared(writer, fields)
         else:
@@ -106,7 +106,7 @@ def _archive(writer: TreeWriter, directory: bytes, name: bytes) -> None:
 def _archive_child(writer: TreeWriter, here: bytes, name: bytes, child: bytes) -> None:
     found = os.lstat(here)
     if is_whiteout(found):
-        mtime_s = found.st_mtime_ns // 1_000_000_000
+        mtime_s = writer.time_of(found)
         writer.raw(header(name + WHITEOUT_PREFIX + child, mode=0o600, mtime_s=mtime_s))
         return
     place = name + child
@@ -114,7 +114,7 @@ def _archive_child(writer: TreeWriter, here: bytes, name: bytes, child: bytes) -
     if stat.S_ISDIR(found.st_mode):
         _refuse_redirect(here)
         if is_opaque(here):
-            mode, mtime_s = stat.S_IMODE(found.st_mode) & 0o777, found.st_mtime_ns // 1_000_000_000
+            mode, mtime_s = stat.S_IMODE(found.st_mode) & 0o777, writer.time_of(found)
             writer.raw(header(place + b"/" + OPAQUE_MARKER, mode=mode, mtime_s=mtime_s))
         _archive(writer, here, place + b"/")
 

@@ -54,6 +54,7 @@ class DiffFields(TypedDict):
     lowers: list[str]
     whole: NotRequired[bool]
     destination: NotRequired[str]
+    latest_s: NotRequired[int | None]
 
 
 class WrittenFile(TypedDict):

@@ -1,7 +1,7 @@
 """Worker tasks that receive an archive and write files that can become blobs.
 
 `receive_archive` splits an image archive (docker load) into its members. `receive_layer` decompresses the tar of a root
-file system (docker import). `compress_layer` compresses a layer with gzip (docker push).
+file system (docker import). `compress_layer` compresses a layer (docker push, outputs of builds).
 """
 
 from __future__ import annotations
@@ -79,19 +79,35 @@ def receive_layer(fields: dict[str, Any]) -> WrittenFile:
 
 
 def compress_layer(fields: dict[str, Any]) -> WrittenFile:
-    """Write stdin as gzip and return {digest, size, magic, tar}. fields: file (to be created). Progress counts
-    uncompressed bytes."""
-    from isal import isal_zlib  # imported when needed, because a worker is also started for each received layer
-
-    compressor = isal_zlib.compressobj(_GZIP_LEVEL, wbits=_GZIP_WINDOW_BITS)
+    """Write the layer on stdin with another codec, and return {digest, size, magic, tar}. fields: file (to be created),
+    codec, level. Progress counts uncompressed bytes."""
+    compressor = _compressor(fields["codec"], fields["level"])
 
     def chunks() -> Iterator[memoryview]:
-        while plain := os.read(0, _CHUNK):
-            yield memoryview(compressor.compress(plain))
+        for plain in iter(plain_source(io.FileIO(0, closefd=False)), b""):
+            yield memoryview(compressor.compress(plain) if compressor else plain)
             report(progress=len(plain))
-        yield memoryview(compressor.flush())
+        yield memoryview(compressor.flush() if compressor else b"")
 
     return _write(chunks(), fields["file"])
+
+
+def _compressor(codec: str, level: int | None) -> Any:
+    """Return None for `uncompressed`. Libraries are imported when needed, because a worker is also started for each
+    received layer."""
+    if codec == "uncompressed":
+        return None
+    if codec == "zstd":
+        import zstandard
+
+        return zstandard.ZstdCompressor(level=level or 3).compressobj()
+    if level is not None:
+        import zlib  # isal has only the lowest levels
+
+        return zlib.compressobj(level, wbits=_GZIP_WINDOW_BITS)
+    from isal import isal_zlib
+
+    return isal_zlib.compressobj(_GZIP_LEVEL, wbits=_GZIP_WINDOW_BITS)
 
 
 class _Syncing:

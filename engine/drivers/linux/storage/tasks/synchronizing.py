@@ -246,7 +246,7 @@ class _Receiver:
         assert self._before is not None, "it was compared with it"
         fd = self._before.directory(b"")
         try:
-            for path, found in _walk(fd, b""):
+            for path, found in walk(fd, b""):
                 if not stat.S_ISDIR(found.st_mode) and not self._tree.has(path):
                     self._name(path)
         finally:
@@ -301,9 +301,9 @@ def send_files(fields: dict[str, Any]) -> None:
         fd = root.directory(b"")
         paths: list[bytes] = []
         names: dict[tuple[int, int], bytes] = {}
-        for path, found in _walk(fd, b""):
+        for path, found in walk(fd, b""):
             paths.append(path)
-            _say(packets.framed(packets.STAT, entry=packets.encoded(_described(fd, path, found, names))))
+            _say(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, found, names))))
         _say(packets.framed(packets.STAT))
         for packet in packets.packets(lambda size: os.read(0, size)):
             if packet.kind == packets.REQUEST:
@@ -318,7 +318,7 @@ def send_files(fields: dict[str, Any]) -> None:
         raise TaskError("unavailable", "the client has gone")
 
 
-def _walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
     """Yield a directory before its contents, sorted by name."""
     for name in sorted(map(os.fsencode, os.listdir(directory))):
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -327,12 +327,13 @@ def _walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]
         if stat.S_ISDIR(found.st_mode):
             fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
             try:
-                yield from _walk(fd, path)
+                yield from walk(fd, path)
             finally:
                 os.close(fd)
 
 
-def _described(root: int, path: bytes, found: os.stat_result, names: dict[tuple[int, int], bytes]) -> Entry:
+def described(root: int, path: bytes, found: os.stat_result, names: dict[tuple[int, int], bytes]) -> Entry:
+    """names: the first name of each file that has several, by inode."""
     entry = Entry()
     entry.path, entry.mode, entry.uid, entry.gid = path, found.st_mode, found.st_uid, found.st_gid
     entry.mtime_ns = found.st_mtime_ns

@@ -1,0 +1,107 @@
+"""HTTP/2 on the API's socket, for clients that begin with its preface (API-11).
+
+Each stream is a request of the application. A gRPC call is handed to the route `POST /grpc`, so the same checks apply
+to it as to a client that upgrades there. Hypercorn's HTTP/2 is not used, because a stream that is not read blocks its
+whole connection there, and BuildKit's clients send their files on the connection of their calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, cast
+from urllib.parse import unquote
+
+import trio
+
+from engine.api.http.errors import log_interruption
+from engine.api.http.protocols import Client, Server
+from engine.http2.connection import Connection, Gone, Stream
+
+_ONLY_HTTP1 = (b"connection", b"transfer-encoding", b"keep-alive", b"upgrade")
+
+
+class Http2Requests:
+    """The requests of one connection. state: data about the client, for each request."""
+
+    def __init__(self, server: Server, client: Client, stream: trio.SocketStream, state: Mapping[str, object]) -> None:
+        self._server, self._client, self._stream, self._state = server, client, stream, state
+        self._open = 0
+
+    async def run(self, early: bytes) -> None:
+        """Serve until the client disconnects. early: what was read already, from the preface on."""
+        await self._client.rest(idle=True)
+        await Connection(self, self._serve, early).run()
+
+    async def send_all(self, data: bytes) -> None:
+        await self._client.send(data)
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        return bytes(await self._stream.receive_some(max_bytes))
+
+    async def _serve(self, stream: Stream) -> None:
+        exchange = _Exchange(stream)
+        self._open += 1
+        try:
+            await self._client.rest(idle=False)
+            await self._server.app.app(cast(Any, exchange.scope(self._state)), exchange.receive, exchange.send)
+        except Exception as error:
+            log_interruption(error)
+        finally:
+            stream.reset(0 if exchange.is_answered else 2)  # NO_ERROR stops an unread body; else INTERNAL_ERROR
+            self._open -= 1
+            await self._client.rest(idle=not self._open)
+
+
+class _Exchange:
+    """A stream in the terms of ASGI."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._fields = dict(stream.headers)
+        self._is_call = self._fields.get("content-type", "").startswith("application/grpc")
+        self._is_read = self.is_answered = False
+        if self._is_call:
+            self._fields |= {":method": "POST", ":path": "/grpc"}
+
+    def scope(self, state: Mapping[str, object]) -> dict[str, object]:
+        path, _, query = self._fields.get(":path", "/").partition("?")
+        headers = [one for one in self._stream.headers if one[0][:1] != ":" and one[0] != "host"]
+        headers.append(("host", self._fields.get(":authority") or self._fields.get("host", "")))
+        return {
+            "type": "http",
+            "asgi": {"version": "3.0", "spec_version": "2.1"},
+            "http_version": "2",
+            "scheme": "http",
+            "method": self._fields.get(":method", "GET").upper(),
+            "path": unquote(path),
+            "raw_path": path.encode(),
+            "query_string": query.encode(),
+            "headers": [(name.lower().encode(), value.encode()) for name, value in headers],
+            "extensions": {},
+            "state": {**state, "call": self._stream if self._is_call else None},
+        }
+
+    async def receive(self) -> Any:
+        if self._is_read:
+            await trio.sleep_forever()
+        try:
+            body = b"" if self._is_call else await self._stream.receive()
+        except Gone:
+            return {"type": "http.disconnect"}
+        self._is_read = not body
+        return {"type": "http.request", "body": body, "more_body": bool(body)}
+
+    async def send(self, message: Any) -> None:
+        """A call has its answer already, unless the application has refused it."""
+        with suppress(Gone):
+            if message["type"] == "http.response.start":
+                self.is_answered = self._is_call and message["status"] < 400
+                fields = [one for one in message["headers"] if one[0] not in _ONLY_HTTP1]
+                if not self.is_answered:
+                    texts = ((name.decode(), value.decode("latin-1")) for name, value in fields)
+                    self._stream.send_headers(((":status", str(message["status"])), *texts))
+            elif not self.is_answered:
+                body = b"" if self._fields.get(":method") == "HEAD" else message.get("body", b"")
+                await self._stream.send(body, end=not message.get("more_body"))
+                self.is_answered = not message.get("more_body")

@@ -1,0 +1,111 @@
+"""The result of a frontend on the wire: references to graphs, with the images' configurations as metadata.
+
+A result passes through the client before it is exported, and may come from any frontend, so it is checked when it is
+read. Source: moby/buildkit exporter/containerimage/exptypes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+
+from engine.build import messages as m
+from engine.build.dockerfile.image import PATH
+from engine.build.dockerfile.interface import BuiltImage, Outcome
+from engine.build.dockerfile.platforms import normalized, spelled
+from engine.build.graph import Graph
+from engine.build.manifests import platform_json
+from engine.build.operations import Platform
+from engine.build.outputs import epoch_of, invalid
+
+CONFIG, BASE_CONFIG, EPOCH = "containerimage.config", "containerimage.base.config", "source.date.epoch"
+PLATFORMS = "refs.platforms"
+
+
+class _Platform(msgspec.Struct, frozen=True, rename={"os_version": "os.version", "os_features": "os.features"}):
+    architecture: str = ""
+    os: str = ""
+    variant: str = ""
+    os_version: str = ""
+    os_features: tuple[str, ...] = ()
+
+
+class _Named(msgspec.Struct, frozen=True, rename={"id": "ID", "platform": "Platform"}):
+    id: Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
+    platform: _Platform
+
+
+class _Platforms(msgspec.Struct, frozen=True, rename="pascal"):
+    platforms: Annotated[tuple[_Named, ...], msgspec.Meta(min_length=1, max_length=100)]
+
+
+def result_of(outcome: Outcome, refer: Callable[[Graph], m.Ref]) -> m.Result:
+    """Return the outcome of the Dockerfile frontend. refer: gives a graph its reference."""
+    metadata = dict(outcome.metadata)
+    for image in outcome.images:
+        suffix = f"/{image.id}" if outcome.multi_platform else ""
+        epoch = b"" if image.epoch_s is None else b"%d" % image.epoch_s
+        fields = {CONFIG: image.config, BASE_CONFIG: image.base_config, EPOCH: epoch}
+        metadata |= {name + suffix: value for name, value in fields.items() if value}
+    if outcome.images:
+        named = [{"ID": image.id, "Platform": platform_json(image.platform)} for image in outcome.images]
+        metadata[PLATFORMS] = msgspec.json.encode({"Platforms": named})
+    refs = {image.id: refer(image.graph) for image in outcome.images}
+    if outcome.multi_platform:
+        return m.Result(refs=m.RefMap(refs=refs), metadata=metadata)
+    return m.Result(ref=next(iter(refs.values()), None), metadata=metadata)
+
+
+def images_of(result: m.Result, graph_of: Callable[[str], Graph], host: Platform) -> tuple[BuiltImage, ...]:
+    """Return at least one image. graph_of: finds the graph of a reference. Raises Rejected(INVALID)."""
+    refs, platforms = refs_of(result), _platforms(result, host)
+    if result.refs is None and len(platforms) > 1:
+        raise invalid("cannot export multiple platforms without multi-platform enabled")
+    images = []
+    for name, platform in platforms.items():
+        ref = refs.get(name if result.refs else "")
+        if ref is None:
+            raise invalid(f"failed to find ref for ID {name}")
+        config, base, epoch = (
+            result.metadata.get(f"{key}/{name}") or result.metadata.get(key, b"")
+            for key in (CONFIG, BASE_CONFIG, EPOCH)
+        )
+        plain = {**platform_json(platform), "config": {"WorkingDir": "/", "Env": [f"PATH={PATH}"]}}
+        image = BuiltImage(
+            id=name,
+            platform=platform,
+            graph=graph_of(ref),
+            config=config or msgspec.json.encode(plain),
+            base_config=base,
+            epoch_s=epoch_of(epoch.decode(errors="replace")),
+        )
+        images.append(image)
+    return tuple(images)
+
+
+def refs_of(result: m.Result) -> dict[str, str]:
+    """Return references by the names of their platforms; "" for a single one."""
+    if result.refs is not None:
+        return {name: ref.id for name, ref in result.refs.refs.items()}
+    return {"": result.ref.id if result.ref is not None else result.plain_ref}
+
+
+def texts_of(result: m.Result, prefix: str) -> dict[str, str]:
+    """Return the metadata whose names have a prefix."""
+    return {name: value.decode(errors="replace") for name, value in result.metadata.items() if name.startswith(prefix)}
+
+
+def _platforms(result: m.Result, host: Platform) -> dict[str, Platform]:
+    try:
+        if PLATFORMS in result.metadata:
+            named = msgspec.json.decode(result.metadata[PLATFORMS], type=_Platforms).platforms
+            return {one.id: Platform(**msgspec.structs.asdict(one.platform)) for one in named}
+        own = msgspec.json.decode(result.metadata.get(CONFIG) or b"{}", type=_Platform)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise invalid(f"failed to parse the platforms of the result: {error}") from error
+    if result.refs is not None:
+        raise invalid("unable to export multiple refs, missing platforms mapping")
+    platform = normalized(Platform(**msgspec.structs.asdict(own)) if own.os and own.architecture else host)
+    return {spelled(platform): platform}

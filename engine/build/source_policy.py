@@ -1,0 +1,68 @@
+"""Source policies: a client's rules that forbid sources of a build, or replace them, usually by pinned ones.
+
+Of the rules that allow or deny a source, the last one counts. After a conversion all rules apply again. Regular
+expressions are refused, because Python's can take unlimited time. Source: moby/buildkit sourcepolicy.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.build.messages import PolicyRule, Selector
+from engine.build.operations import Source
+
+ALLOW, DENY, CONVERT = range(3)
+WILDCARD, EXACT = range(2)
+EQUAL, NOT_EQUAL = range(2)
+CONVERSIONS_MAX = 20
+LENGTH_MAX = 4096
+
+
+def checked(source: Source, rules: Sequence[PolicyRule]) -> Source:
+    """Return the source to use instead. Raises Rejected: FORBIDDEN if it is denied, INVALID, NOT_IMPLEMENTED."""
+    for _ in range(CONVERSIONS_MAX):
+        converted = _applied(source, rules)
+        if converted == source:
+            return source
+        source = converted
+    raise Rejected(Reason.INVALID, "too many mutations on a single source")
+
+
+def _applied(source: Source, rules: Sequence[PolicyRule]) -> Source:
+    is_denied = False
+    for rule in rules:
+        if max(map(len, (source.identifier, rule.selector.identifier, rule.update.identifier))) > LENGTH_MAX:
+            raise Rejected(Reason.INVALID, f"source policy: an identifier is longer than {LENGTH_MAX} characters")
+        match = _match(rule.selector, source)
+        if match is not None and rule.action != CONVERT:
+            is_denied = rule.action != ALLOW
+        elif match is not None and (converted := _converted(source, rule.update, match)) != source:
+            return converted
+    if is_denied:
+        raise Rejected(Reason.FORBIDDEN, f'source "{source.identifier}" denied by policy: source denied by policy')
+    return source
+
+
+def _converted(source: Source, update: Source, match: re.Match[str]) -> Source:
+    """`${1}` stands for what the first `*` has matched."""
+    groups = dict(enumerate(match.groups(), 1))
+    identifier = re.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
+    return Source(identifier=identifier or source.identifier, attributes={**source.attributes, **update.attributes})
+
+
+def _match(selector: Selector, source: Source) -> re.Match[str] | None:
+    conditions = {one.condition for one in selector.constraints}
+    if selector.kind not in (WILDCARD, EXACT) or conditions - {EQUAL, NOT_EQUAL}:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "regular expressions in source policies are not supported")
+    if any(
+        (source.attributes.get(one.key, "") == one.value) != (one.condition == EQUAL) for one in selector.constraints
+    ):
+        return None
+    pieces = list(
+        map(re.escape, selector.identifier.split("*") if selector.kind == WILDCARD else [selector.identifier])
+    )
+    pieces[-1] += r"\Z"
+    # Atomic groups never try a `*` again, so the time is not exponential.
+    return re.match(pieces[0] + "".join(f"(?>(.*?){piece})" for piece in pieces[1:]), source.identifier, re.DOTALL)

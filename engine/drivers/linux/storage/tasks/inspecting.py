@@ -1,0 +1,94 @@
+"""Worker tasks that describe the trees of builds: attributes and digests of files, and the difference of two trees.
+
+As in building.py, the fields come on stdin, and `place` is an empty directory for mounts.
+"""
+
+from __future__ import annotations
+
+import base64
+import fnmatch
+import hashlib
+import os
+import stat
+import tempfile
+from typing import Any
+
+from engine.drivers.linux.storage import packets
+from engine.drivers.linux.storage.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.rooted import Root, split
+from engine.drivers.linux.storage.tar_reader import REGULAR, TarError, TarReader
+from engine.drivers.linux.storage.tar_writer import TreeWriter
+from engine.drivers.linux.storage.tasks.building import stage_of, with_stdin
+from engine.drivers.linux.storage.tasks.synchronizing import described, walk
+from engine.drivers.linux.storage.tree_comparison import archive_compared
+from engine.drivers.linux.storage.unpack import Rules, Unpacker
+from engine.drivers.linux.storage.worker import TaskError
+
+ENTRIES_MAX = 100_000
+Fields = dict[str, Any]
+
+
+def list_entries(fields: Fields) -> list[str]:
+    """Return BuildKit's `Stat` messages in base64, sorted. stdin: lowers, path, inside (list the directory's entries
+    instead of itself), pattern (for their names, or "")."""
+    fields = with_stdin(fields)
+    with stage_of(fields["place"]) as stage:
+        root = stage.readable(fields["lowers"])
+        place = root.resolve(os.fsencode(fields["path"]))
+        if root.stat(place) is None:
+            raise TaskError("not found", f"lstat {fields['path']}: no such file or directory")
+        fd = root.directory(place if fields["inside"] else split(place)[0])
+        names = [split(place)[1] or b"."]
+        if fields["inside"]:
+            names = sorted(map(os.fsencode, fnmatch.filter(os.listdir(fd), fields["pattern"] or "*")))
+        if len(names) > ENTRIES_MAX:
+            raise TaskError("invalid", f"{fields['path']} has more than {ENTRIES_MAX} entries")
+        entries = [described(fd, name, os.lstat(name, dir_fd=fd), {}) for name in names]
+        os.close(fd)
+    for entry in entries:  # the message has UTF-8
+        entry.path, entry.link = (text.decode(errors="replace").encode() for text in (entry.path, entry.link))
+    return [base64.b64encode(packets.encoded(entry)).decode() for entry in entries]
+
+
+def checksum_files(fields: Fields) -> dict[str, str]:
+    """Return the digest of each regular file by its path. stdin: lowers."""
+    fields = with_stdin(fields)
+    digests = {}
+    with stage_of(fields["place"]) as stage:
+        root = stage.readable(fields["lowers"])
+        fd = root.directory(b"")
+        for path, found in walk(fd, b""):
+            if stat.S_ISREG(found.st_mode):
+                with open(root.open(path, os.O_RDONLY), "rb", buffering=0) as file:
+                    digests[path.decode(errors="replace")] = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
+        os.close(fd)
+    return digests
+
+
+def newest_in_archive(fields: Fields) -> int:
+    """Return the time of the newest regular file in an archive, ns; 0 if it is no archive. stdin: directory, whose only
+    file it is."""
+    directory = with_stdin(fields)["directory"]
+    with open(f"{directory}/{os.listdir(directory)[0]}", "rb", buffering=0) as file:
+        try:
+            return max((entry.mtime_ns for entry in TarReader(plain_source(file)) if entry.kind == REGULAR), default=0)
+        except (TarError, CompressionError):
+            return 0
+
+
+def subtract_tree(fields: Fields) -> None:
+    """Write the layer that makes one tree of another. stdin: lower, upper (each a list of directories), directory
+    (exists, empty)."""
+    fields = with_stdin(fields)
+    with (
+        stage_of(fields["place"]) as stage,
+        tempfile.TemporaryFile(buffering=0, dir=f"{fields['directory']}/..") as tar,
+    ):
+        writer = TreeWriter(tar.fileno())
+        upper = f"/proc/self/fd/{stage.readable(fields['upper']).fd}"
+        archive_compared(writer, {"upper": upper, "lowers": fields["lower"]})
+        writer.finish()
+        tar.seek(0)
+        target = Root(fields["directory"])
+        Unpacker(target.fd, Rules(layer=True)).apply(TarReader(plain_source(tar)))
+        target.close()

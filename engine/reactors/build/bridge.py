@@ -1,0 +1,354 @@
+"""`LLBBridge`: the calls with which a client, or the image of a frontend, decides what a build is to build.
+
+A bridge belongs to one caller in one build, and knows only the references that it gave out. It offers nothing that a
+Dockerfile could not do: graphs are solved with the build's entitlements, and there are no interactive containers.
+Source: moby/buildkit frontend/gateway/gateway.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.ids import Digest
+from engine.build import messages as m
+from engine.build.dockerfile.frontend import is_own
+from engine.build.dockerfile.interface import (
+    BuiltImage,
+    ExternalFrontend,
+    ImageQuery,
+    LintWarning,
+    Request,
+    ResolvedImage,
+    Unresolved,
+)
+from engine.build.frontend_results import refs_of, result_of
+from engine.build.graph import Graph, to_definition
+from engine.build.operations import Platform, Source
+from engine.build.outputs import attestations_of, invalid
+from engine.build.programs import SPDX, scan
+from engine.build.wire import encode
+from engine.bulkhead import Bulkhead
+from engine.drivers.ports.build_trees import Tree
+from engine.errors import PortError
+from engine.http2 import grpc
+from engine.http2.grpc import Call, Status
+from engine.reactors.build.cache_transfers import CacheTransfers
+from engine.reactors.build.gateway import run_frontend
+from engine.reactors.build.progress import Warned
+from engine.reactors.build.requests import read_graph, read_request
+from engine.reactors.build.results import Build, Once, together
+from engine.reactors.build.service import DOCKERFILE, Builds
+from engine.reactors.build.solver import Failed
+from engine.reactors.build.sources import IMAGE, LAYOUT, layout_of
+from engine.reactors.build.statuses import status_of_failure
+
+_bugs = Bulkhead("a call of a BuildKit client")
+GATEWAY = "gateway.v0"
+"""Runs the frontend in the option `source`."""
+BUNDLE = 1
+"""The kind of attestation that is a folder of statements."""
+FRONTENDS_MAX = 16
+"""Images of frontends that run at once in one build: they can call each other."""
+_VERTEX_BYTES = 2 << 10
+GRAPH_BYTES_MAX = 256 << 20
+"""Of all graphs to which one build has references."""
+FRONTEND_CAPABILITIES = (
+    "solve.base solve.inlinereturn resolveimage resolveimage.resolvemode readfile return returnmap proto.refarray "
+    "reference.output frontend.inputs frontend.caps gateway.solve.metadata gateway.solve.evaluate gateway.evaluate "
+    "gateway.warnings source.metaresolver readdir statfile importcaches reference.attestations"
+).split()
+GRAPH_CAPABILITIES = (
+    "source.image source.image.resolvemode source.local source.local.unique source.local.sessionid "
+    "source.local.includepatterns source.local.followpaths source.local.excludepatterns source.local.sharedkeyhint "
+    "source.http source.http.checksum source.http.perm soruce.http.uidgid "
+    "exec.meta.base exec.meta.network exec.meta.proxyenv exec.meta.setsdefaultpath exec.meta.security exec.meta.ulimit "
+    "exec.meta.cgroup.parent exec.meta.linux.resources exec.mount.bind exec.mount.bind.readwrite-nooutput "
+    "exec.mount.cache exec.mount.cache.sharing exec.mount.selector exec.mount.tmpfs exec.mount.tmpfs.size "
+    "exec.mount.secret exec.mount.ssh exec.cgroup exec.secretenv exec.validexitcode file.base file.rm.wildcard "
+    "file.copy.includeexcludepatterns file.copy.requiredpaths file.copy.alwaysreplaceexistingdestpaths "
+    "file.copy.modestring file.symlink.create constraints platform meta.ignorecache meta.description meta.exportcache "
+    "mergeop diffop exporter.multiple exporter.image.annotations exporter.image.attestations "
+    "exporter.sourcedateepoch source.ocilayout source.buildop.llbfilename source.local.differ source.policy "
+    "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "
+    "source.git.checksum source.git.skipsubmodules source.git.mtime source.http.auth source.http.header "
+    "exec.meta.removemountstubs.recursive gc.freespacefilter cache.gha cache.s3"
+).split()
+"""buildx drops a cache silently unless its type is named here. With `cache.s3` it passes on the engine's refusal.
+`soruce` is BuildKit's spelling."""
+
+
+class Bridge:
+    """inputs: graphs by name, for the caller."""
+
+    def __init__(self, builds: Builds, build: Build, inputs: Mapping[str, bytes]) -> None:
+        self._builds = builds
+        self._build = build
+        self._inputs = inputs
+        self._graphs: dict[str, Graph] = {}
+        """By reference. A graph is solved when its files are needed."""
+        self._returned: Once[m.ReturnRequest] = Once()
+        self._is_open = trio.Event()
+        self._is_closed = False
+        self._calls: dict[trio.CancelScope, trio.Event] = {}
+        self._reading = trio.CapacityLimiter(4)
+
+    async def result_of(self, request: m.SolveRequest) -> m.Result:
+        """Return what to export: the client's graph, a frontend's result, or the one that the client returns."""
+        self._is_open.set()
+        if request.definition:
+            return m.Result(ref=self._refer(await read_graph(request.definition)))
+        if request.frontend:
+            return await self._frontend(request.frontend, request.frontend_attributes, request.frontend_inputs)
+        return _returned(await self._returned.get())
+
+    def graph_of(self, ref: str) -> Graph:
+        """Return an empty graph for "". Raises Rejected(NOT_FOUND)."""
+        if ref and ref not in self._graphs:
+            raise Rejected(Reason.NOT_FOUND, f"no such ref: {ref}")
+        return self._graphs.get(ref, Graph())
+
+    async def scanned(
+        self, image: BuiltImage, options: Mapping[str, str], parameters: Mapping[str, str]
+    ) -> m.Attestation:
+        """Return the SBOM of an image, which is not solved yet."""
+        request = Request(options=options, session=self._build.session, platform=self._builds.host)
+        scanning = scan(request, parameters, image.id, image.graph, image.scanned)
+        ref = self._refer(await self._builds.frontend.answer(self._build, scanning))
+        return m.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
+
+    async def answer(self, call: Call) -> bytes | None:
+        """Serve a call of one of METHODS. Raises Status, Rejected, PortError or Failed."""
+        scope = trio.CancelScope()
+        self._calls[scope] = trio.Event()
+        try:
+            with scope:
+                if not self._is_closed:
+                    await self._is_open.wait()
+                    return await METHODS[call.method](self, call)
+        finally:
+            self._calls.pop(scope).set()
+        raise Status(grpc.CANCELLED, "the build has ended")
+
+    async def aclose(self) -> None:
+        """End all calls before the build ends, because what they hold is released then."""
+        self._is_closed = True
+        with trio.CancelScope(shield=True):
+            for scope, ended in list(self._calls.items()):
+                scope.cancel()
+                await ended.wait()
+
+    # -- frontends -----------------------------------------------------------------------------------------------------
+
+    async def _frontend(self, frontend: str, options: Mapping[str, str], inputs: Mapping[str, bytes]) -> m.Result:
+        build, source = self._build, options.get("source", "")
+        if frontend not in (DOCKERFILE, GATEWAY):
+            raise invalid(f"invalid frontend: {frontend}")
+        if not all(inputs.values()):
+            raise invalid("invalid nil input definition to definition op")
+        graphs = {name: await read_graph(body) for name, body in inputs.items()}
+        request = Request(options=options, session=build.session, platform=self._builds.host, inputs=graphs)
+        if not build.frontends:
+            build.frontend, build.options = frontend, options
+        names = [name for name in options.get("cache-from", "").split(",") if name]
+        await self._import([m.Exporter(type="registry", attributes={"ref": name}) for name in names])
+        if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
+            return await self._external(request, inputs)
+        outcome = await self._builds.frontend.run(build, request)
+        if isinstance(outcome, ExternalFrontend):
+            return await self._frontend(GATEWAY, outcome.options, inputs)
+        sbom = attestations_of(options).get("sbom")
+        attestations = {
+            image.id: m.Attestations(attestations=(await self.scanned(image, options, sbom),))
+            for image in outcome.images
+            if sbom is not None
+        }
+        return replace(result_of(outcome, self._refer), attestations=attestations)
+
+    async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> m.Result:
+        if self._build.frontends >= FRONTENDS_MAX:
+            raise invalid(f"more than {FRONTENDS_MAX} frontends run at once")
+        inner = Bridge(self._builds, self._build, inputs)
+        inner._is_open.set()
+        serve = grpc.server(dict.fromkeys(METHODS, inner.answer), status_of)
+        self._build.frontends += 1
+        try:
+            exit_code = await run_frontend(self._builds, self._build, request, serve)
+        finally:
+            self._build.frontends -= 1
+        result = _returned(said) if (said := inner._returned.settled) else None
+        if exit_code or result is None:
+            words = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
+            raise PortError("build", words)
+        self._graphs |= inner._graphs
+        return result
+
+    async def _import(self, places: Sequence[m.Exporter]) -> None:
+        """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
+        if not self._build.frontends:
+            await CacheTransfers(self._builds, self._build).load(places)
+
+    def _refer(self, graph: Graph) -> m.Ref:
+        """Return a reference with which the caller can name the result of a graph."""
+        if graph.result is None:
+            return m.Ref()
+        ref = m.Ref(id=self._builds.new_id(), definition=to_definition(graph))
+        self._build.graph_bytes += len(ref.definition) + _VERTEX_BYTES * len(graph.vertices)
+        if self._build.graph_bytes > GRAPH_BYTES_MAX:
+            raise invalid(f"the graphs of the build are larger than {GRAPH_BYTES_MAX} bytes")
+        self._graphs[ref.id] = graph
+        return ref
+
+    async def _tree(self, ref: str) -> Tree:
+        return await self._builds.solver.solve(self._build, self.graph_of(ref))
+
+    # -- calls ---------------------------------------------------------------------------------------------------------
+
+    async def _ping(self, call: Call) -> bytes:
+        return pong(self._builds)
+
+    async def _solve(self, call: Call) -> bytes:
+        request = await read_request(call, m.BridgeSolveRequest)
+        if any(request.policies):
+            raise Rejected(Reason.NOT_IMPLEMENTED, "source policies for a part of a build are not supported")
+        await self._import(request.cache_imports)
+        if request.frontend:
+            result = await self._frontend(request.frontend, request.options, request.frontend_inputs)
+        else:
+            result = m.Result(ref=self._refer(await read_graph(request.definition)))
+        if request.evaluate:
+            await together(self._tree, refs_of(result).values())
+        return encode(m.BridgeSolveResponse(result=result))
+
+    async def _return(self, call: Call) -> bytes:
+        self._returned.settle(await read_request(call, m.ReturnRequest))
+        return b""
+
+    async def _list_inputs(self, call: Call) -> bytes:
+        return encode(m.Inputs(definitions=self._inputs))
+
+    async def _resolve_config(self, call: Call) -> bytes:
+        asked = await read_request(call, m.ResolveConfigRequest)
+        layout = (asked.session, asked.store) if asked.store else None
+        found = await self._image(asked.ref, asked.platform, asked.mode, asked.name, layout)
+        return encode(m.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
+
+    async def _resolve_source(self, call: Call) -> bytes:
+        asked = await read_request(call, m.SourceMetaRequest)
+        source = asked.source or Source()
+        kind, _, name = source.identifier.partition("://")
+        response = m.SourceMetaResponse(source=source)
+        if kind in (IMAGE, LAYOUT):
+            found = await self._image(name, asked.platform, asked.mode, asked.name, layout_of(source))
+            source = replace(source, identifier=f"{kind}://{found.reference}")
+            response = m.SourceMetaResponse(source=source, image=m.ImageMeta(digest=found.digest, config=found.config))
+        elif kind == "git":
+            pin = await self._builds.frontend.pin(self._build, source, asked.name)
+            response = replace(response, git=m.GitMeta(checksum=pin.digest.partition(":")[2], commit=pin.commit))
+        elif kind in ("http", "https"):
+            pin = await self._builds.frontend.pin(self._build, source, asked.name)
+            response = replace(response, http=m.HttpMeta(checksum=pin.digest, modified=m.time_of(pin.changed_at)))
+        return encode(response)
+
+    async def _image(
+        self, name: str, platform: Platform | None, mode: str, shown: str, layout: tuple[str, str] | None
+    ) -> ResolvedImage:
+        query = ImageQuery(
+            reference=name,
+            platform=platform or self._builds.host,
+            mode=mode or "default",
+            name=shown or f"resolve image config for {name}",
+            layout=layout,
+        )
+        found = await self._builds.frontend.resolve(self._build, query)
+        if isinstance(found, Unresolved):
+            raise Status(grpc.NOT_FOUND, found.message)
+        return found
+
+    async def _read_file(self, call: Call) -> None:
+        request = await read_request(call, m.ReadFileRequest)
+        tree, part = await self._tree(request.ref), request.range or m.FileRange()
+        if part.offset < 0 or part.length < 0:
+            raise invalid(f"invalid range of {request.path}")
+        length = min(part.length or grpc.MESSAGE_BYTES_MAX, grpc.MESSAGE_BYTES_MAX)
+        async with self._reading:  # until it is sent, so that a caller that does not read cannot fill the memory
+            found = await self._builds.trees.read(tree, (request.path,), part.offset, length)
+            if request.path not in found:
+                raise Status(grpc.UNKNOWN, f"open {request.path}: no such file or directory")
+            if len(found[request.path]) == grpc.MESSAGE_BYTES_MAX:
+                raise Status(grpc.EXHAUSTED, f"{request.path} is too large for one message")
+            await call.send(encode(m.Data(data=found[request.path])))
+
+    async def _read_directory(self, call: Call) -> None:
+        request = await read_request(call, m.ReadDirectoryRequest)
+        tree = await self._tree(request.ref)
+        async with self._reading:
+            entries = await self._builds.trees.entries(tree, request.path, inside=True, pattern=request.pattern)
+            await call.send(await trio.to_thread.run_sync(encode, m.ReadDirectoryResponse(entries=entries)))
+
+    async def _stat(self, call: Call) -> bytes:
+        request = await read_request(call, m.StatRequest)
+        (found,) = await self._builds.trees.entries(await self._tree(request.ref), request.path, inside=False)
+        return encode(m.StatResponse(stat=found))
+
+    async def _evaluate(self, call: Call) -> bytes:
+        await self._tree((await read_request(call, m.EvaluateRequest)).ref)
+        return b""
+
+    async def _warn(self, call: Call) -> bytes:
+        said = await read_request(call, m.WarnRequest)
+        warning = LintWarning(
+            short=said.short.decode(errors="replace"),
+            detail="\n".join(line.decode(errors="replace") for line in said.detail),
+            url=said.url,
+            ranges=said.ranges,
+        )
+        self._build.progress.show(Warned(vertex=Digest(said.digest), warning=warning, level=said.level))
+        return b""
+
+
+SERVICE = "/moby.buildkit.v1.frontend.LLBBridge"
+METHODS: Mapping[str, Callable[[Bridge, Call], Awaitable[bytes | None]]] = {
+    f"{SERVICE}/Ping": Bridge._ping,
+    f"{SERVICE}/Solve": Bridge._solve,
+    f"{SERVICE}/Return": Bridge._return,
+    f"{SERVICE}/Inputs": Bridge._list_inputs,
+    f"{SERVICE}/ResolveImageConfig": Bridge._resolve_config,
+    f"{SERVICE}/ResolveSourceMeta": Bridge._resolve_source,
+    f"{SERVICE}/ReadFile": Bridge._read_file,
+    f"{SERVICE}/ReadDir": Bridge._read_directory,
+    f"{SERVICE}/StatFile": Bridge._stat,
+    f"{SERVICE}/Evaluate": Bridge._evaluate,
+    f"{SERVICE}/Warn": Bridge._warn,
+}
+_CAPABILITIES = encode(
+    m.Pong(
+        frontend=tuple(m.Capability(id=name) for name in FRONTEND_CAPABILITIES),
+        graph=tuple(m.Capability(id=name) for name in GRAPH_CAPABILITIES),
+    )
+)
+
+
+def pong(builds: Builds) -> bytes:
+    """Return the capabilities and the worker. Two protobuf messages after each other are read as one."""
+    return _CAPABILITIES + encode(m.Pong(workers=(builds.worker(),)))
+
+
+def status_of(error: Exception) -> Status:
+    """Return the status with which a call ends after an error."""
+    if isinstance(error, Failed):
+        error = error.error_with_place()
+    if isinstance(error, Rejected | PortError):
+        return status_of_failure(error)
+    _bugs.report(error)
+    return Status(grpc.INTERNAL, f"internal error: {error!r}")
+
+
+def _returned(said: m.ReturnRequest) -> m.Result:
+    """Raises the Status that the caller has returned instead of a result."""
+    if said.error is not None and (said.error.code or said.error.message):
+        raise Status(said.error.code or grpc.UNKNOWN, said.error.message, encode(said.error))
+    return said.result or m.Result()

@@ -1,0 +1,62 @@
+"""Results as files for the client: in a folder (`-o type=local`) or in a tar (`-o type=tar`).
+
+A single result is sent as it is. Several platforms, attestations and SOURCE_DATE_EPOCH need a tree of their own, which
+is made by file operations. Source: moby/buildkit exporter/local, exporter/tar.
+"""
+
+from __future__ import annotations
+
+import posixpath
+
+from engine.build.messages import NS
+from engine.build.operations import NONE, Copy, FileAction, MakeFile
+from engine.build.outputs import Output, invalid
+from engine.drivers.ports.build_trees import Tree
+from engine.reactors.build.image_outputs import Built
+from engine.reactors.build.results import Build
+from engine.reactors.build.service import Builds
+from engine.reactors.build.stores import closed_after
+
+
+async def write_files(builds: Builds, build: Build, output: Output, built: Built) -> None:
+    """Raises Rejected or PortError."""
+    is_folder = output.kind == "local"
+    async with build.showing(f"exporting to client {'directory' if is_folder else 'tarball'}", builds.clock) as shown:
+        with shown.part("copying files" if is_folder else "sending tarball"):
+            tree = await _arranged(builds, build, output, built)
+            if is_folder:
+                await builds.sessions.send_tree(build, tree, output.number)
+            else:
+                async with closed_after(builds.trees.archive(tree)) as chunks:
+                    await builds.sessions.send_stream(build, chunks, output.number)
+
+
+async def _arranged(builds: Builds, build: Build, output: Output, built: Built) -> Tree:
+    is_split = built.by_platform if output.split is None else output.split
+    is_mixed = len(built.products) > 1 and not is_split
+    actions: list[FileAction] = []
+    owners: dict[str, str] = {}
+    for number, product in enumerate(built.products):
+        platform = product.image.id.replace("/", "_")
+        folder = f"/{platform}/" if is_split else "/"
+        epoch_s = product.image.epoch_s if output.epoch_s is None else output.epoch_s
+        attestations = [one for one in built.attestations[number] if not one.is_default]
+        if not (is_split or is_mixed or attestations) and epoch_s is None:
+            return product.tree
+        time = NONE if epoch_s is None else epoch_s * NS
+        files = await builds.trees.checksums(product.tree) if attestations or is_mixed else {}
+        for path in files if is_mixed else ():
+            if (owner := owners.setdefault(path, product.image.id)) != product.image.id:
+                raise invalid(
+                    f"cannot overwrite {path} from {owner} with {product.image.id} when split option is disabled"
+                )
+        copy = Copy(src="/", dest=folder, mode=NONE, timestamp=time, dir_contents=True, create_dest=True)
+        actions.append(FileAction(input=NONE, secondary_input=number, copy=copy))
+        for one in attestations:
+            stem, extension = posixpath.splitext(output.prefix + posixpath.basename(one.file))
+            path = f"{folder}{stem}.{platform}{extension}" if is_mixed else f"{folder}{stem}{extension}"
+            file = MakeFile(path=path, mode=0o600, data=one.about(files), timestamp=time)
+            actions.append(FileAction(input=NONE, secondary_input=NONE, mkfile=file))
+    part = build.new_part(builds.new_id())
+    await builds.trees.edit(part, (), actions, [product.tree for product in built.products])
+    return (part,)

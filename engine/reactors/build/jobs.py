@@ -1,0 +1,161 @@
+"""One request of a BuildKit client, from its checks to its response.
+
+Owns the order: caches are imported, a frontend names the results, they are solved and attested, and then the outputs
+and caches are written. Source: moby/buildkit solver/llbsolver/solver.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.build import messages as m
+from engine.build.dockerfile.interface import BuiltImage
+from engine.build.frontend_results import images_of, texts_of
+from engine.build.manifests import Attestation
+from engine.build.outputs import FILES, annotations_of, attestations_of, cache_output_of, invalid, output_of
+from engine.build.programs import SPDX
+from engine.build.provenance import Invocation, Parameters, parameters_of, provenance
+from engine.reactors.build.bridge import BUNDLE, Bridge
+from engine.reactors.build.cache_transfers import INLINE, CacheTransfers, check_cache_output
+from engine.reactors.build.exporters import Product
+from engine.reactors.build.file_outputs import write_files
+from engine.reactors.build.image_outputs import Built, ImageOutput
+from engine.reactors.build.requests import decoded
+from engine.reactors.build.results import Build, together
+from engine.reactors.build.service import Builds
+
+ATTESTATIONS_MAX = 100
+ATTESTED_BYTES_MAX = 80 << 20
+"""Of all attestations of a build."""
+_PIECE_BYTES = 2 << 20
+
+
+class _Statement(msgspec.Struct, frozen=True, rename="camel"):
+    predicate_type: str
+    predicate: msgspec.Raw
+
+
+class Job:
+    """Raises Rejected for a request that cannot be fulfilled, before anything is built."""
+
+    def __init__(self, builds: Builds, request: m.SolveRequest) -> None:
+        if request.policy_session or request.proxy_network:
+            raise Rejected(Reason.NOT_IMPLEMENTED, "policies that the client evaluates are not supported")
+        self._builds = builds
+        self._request = request
+        exporters = request.exporters
+        if not exporters and request.exporter:
+            exporters = (m.Exporter(type=request.exporter, attributes=request.exporter_attributes),)
+        self._outputs = [output_of(exporter, number) for number, exporter in enumerate(exporters)]
+        self._cache = request.cache or m.CacheOptions()
+        self._cache_outputs = [cache_output_of(one) for one in self._cache.exports]
+        for one in self._cache_outputs:
+            check_cache_output(one)
+        attest = attestations_of(request.frontend_attributes)
+        self._sbom = attest.get("sbom")
+        self._provenance = parameters_of(attest["provenance"]) if "provenance" in attest else None
+        self._started_at = builds.clock.now_ns()
+        self._attested_bytes = 0
+        self.names = tuple(str(name) for output in self._outputs for name in output.names)
+        self.provenances: dict[str, bytes] = {}
+        """For the history, by platform; "" for a single result."""
+
+    async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
+        """Return the response of the exporters. Raises Rejected, PortError, Failed, or a frontend's Status."""
+        caches = CacheTransfers(self._builds, build)
+        await caches.load(self._cache.imports)
+        result = await bridge.result_of(self._request)
+        if self._request.internal and not self._outputs and result == m.Result():
+            return {}  # the client has only asked for the capabilities
+        images = images_of(result, bridge.graph_of, self._builds.host)
+        products = await together(partial(self._product, build), images)
+        attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
+        built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.refs is not None)
+        separate = [one for one in self._cache_outputs if one.place.type != INLINE]
+        response = texts_of(result, "frontend.")
+        annotations = annotations_of(texts_of(result, "annotation"))
+        for output in self._outputs:
+            if output.kind in FILES:
+                await write_files(self._builds, build, output, built)
+                continue
+            writer = ImageOutput(self._builds, build, replace(output, annotations=annotations + output.annotations))
+            response |= await writer.write(built, is_last=output is self._outputs[-1] and not separate)
+        for one in separate:
+            response |= await caches.save(one, products)
+        return response
+
+    async def _product(self, build: Build, image: BuiltImage) -> Product:
+        is_cache = any(one.place.type == INLINE for one in self._cache_outputs)
+        return Product(image=image, tree=await self._builds.solver.solve(build, image.graph), is_cache=is_cache)
+
+    async def _attestations(
+        self, build: Build, bridge: Bridge, result: m.Result, image: BuiltImage, images: Sequence[BuiltImage]
+    ) -> tuple[Attestation, ...]:
+        """Return those of the frontend, an SBOM if the frontend has made none, and the provenance."""
+        given = list(result.attestations.get(image.id, m.Attestations()).attestations)
+        if self._sbom is not None and not any(one.predicate_type == SPDX for one in given):
+            given.append(await bridge.scanned(image, self._request.frontend_attributes, self._sbom))
+        found: list[Attestation] = []
+        for one in given:
+            found += await self._read(build, bridge, one, ATTESTATIONS_MAX - len(found))
+        elsewhere = {digest for other in images for digest in other.graph.vertices} - image.graph.vertices.keys()
+        invocation = Invocation(
+            build_id=self._request.ref or build.build_id,
+            frontend=build.frontend,
+            options=build.options,
+            graph=image.graph,
+            sources=tuple((pin.vertex, pin.digest) for digest, pin in build.pins.items() if digest not in elsewhere),
+            host=self._builds.host,
+            started_at=self._started_at,
+            finished_at=self._builds.clock.now_ns(),
+        )
+        # Version 0.2, because older clients read no other in the history.
+        self.provenances[image.id if result.refs else ""] = provenance(invocation, Parameters(version="v0.2")).predicate
+        return (*found, provenance(invocation, self._provenance)) if self._provenance else tuple(found)
+
+    async def _read(self, build: Build, bridge: Bridge, given: m.Attestation, at_most: int) -> list[Attestation]:
+        """Return the predicate in a file, or the statements in a folder."""
+        trees = self._builds.trees
+        tree = await self._builds.solver.solve(build, bridge.graph_of(given.ref.id if given.ref else ""))
+        is_bundle, found = given.kind == BUNDLE, []
+        files = await trees.entries(tree, given.path, inside=is_bundle)
+        self._attested_bytes += sum(file.size for file in files)
+        if len(files) > at_most or self._attested_bytes > ATTESTED_BYTES_MAX:
+            raise invalid(f"attestations are limited to {ATTESTATIONS_MAX} files and {ATTESTED_BYTES_MAX} bytes")
+        for file in files:
+            path = f"{given.path}/{file.path}" if is_bundle else given.path
+            pieces = [
+                await trees.read(tree, (path,), start, _PIECE_BYTES) for start in range(0, file.size, _PIECE_BYTES)
+            ]
+            body = b"".join(piece.get(path, b"") for piece in pieces)
+            found.append(await decoded(body, partial(_attestation, given, file.path, body)))
+        if not found:
+            raise invalid("the scanner has written no attestation")
+        return sorted(found, key=lambda one: not one.file.startswith("sbom."))
+
+
+def _attestation(given: m.Attestation, name: str, body: bytes) -> Attestation:
+    try:
+        if given.kind == BUNDLE:
+            statement = msgspec.json.decode(body, type=_Statement)
+        else:
+            statement = _Statement(given.predicate_type, msgspec.json.decode(body or b"null", type=msgspec.Raw))
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise invalid(f"cannot decode in-toto statement {name}: {error}") from error
+    if given.predicate_type not in ("", statement.predicate_type):
+        raise invalid(
+            f"bundle entry {statement.predicate_type} does not match required predicate type {given.predicate_type}"
+        )
+    if statement.predicate_type.startswith("https://slsa.dev/provenance/"):
+        raise invalid("provenance is attested by the engine, not by a frontend")
+    return Attestation(
+        predicate_type=statement.predicate_type,
+        predicate=bytes(statement.predicate),
+        file=name,
+        is_default=given.metadata.get("inline-only") == b"true",
+    )

@@ -1,0 +1,99 @@
+"""What every engine has of the builder. The rest is imported by the first request that needs it.
+
+Owns the recovery at a start, the exits of steps, and the timer of the cache's clean-up.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import trio
+
+from engine.aggregates.build import ReportBuildFailed
+from engine.aggregates.catalog import BUILD
+from engine.bulkhead import run_forever
+from engine.reactors.base import ReactorContext
+from engine.reactors.build.processes import StepProcesses
+from engine.reactors.images.service import Images
+from engine.reactors.tasks import KeyedTasks, log_failure, retry_until_done
+
+if TYPE_CHECKING:
+    from engine.reactors.build.service import Builds
+
+NAME = "build"
+CLEAN_EVERY_S = 600.0
+_MODULES = (
+    "build.messages build.dockerfile.instructions build.dockerfile.stages build.dockerfile.frontend "
+    "reactors.build.solver reactors.build.service reactors.build.control"
+).split()
+"""Imported one at a time, so that other requests are served in between."""
+
+
+class Builder:
+    """Call `recover` at the start, then start `run` in the root nursery. `processes.ended` must be called with the
+    exits of steps."""
+
+    def __init__(self, context: ReactorContext, images: Images) -> None:
+        self._context = context
+        self._images = images
+        self._trees = context.ports.build_trees
+        self._builds: Builds | None = None
+        self.processes = StepProcesses(context, self._later)
+
+    async def recover(self) -> None:
+        """Record interrupted builds as failed, and discard the parts that their steps were writing. Results of finished
+        steps are kept, so the same build continues from there."""
+        for build_id in self._context.application.live(BUILD):
+            failed = ReportBuildFailed(
+                build_id=build_id,
+                at=self._context.clock.now_ns(),
+                error="interrupted by a restart of the engine",
+                cancelled=True,
+            )
+            await self._context.report(NAME, "start-up", failed)
+        for part in await self._trees.recover():
+            if self._context.views.steps.of_part(part) is None:
+                await self._trees.discard(part)
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the steps that several builds share, until cancelled. after: not used, because builds do not follow the
+        log."""
+        async with trio.open_nursery() as self._nursery:
+            self._tasks = KeyedTasks(self._nursery)
+            run_forever(self._nursery, "build cache", self._keep_clean)
+            task_status.started()
+
+    async def service(self) -> Builds:
+        """Return the builder itself."""
+        for name in _MODULES if self._builds is None else ():
+            importlib.import_module(f"engine.{name}")
+            await trio.lowlevel.checkpoint()
+        if self._builds is None:
+            from engine.reactors.build.service import Builds
+
+            self._builds = Builds(self._context, self._images, self.processes, self._nursery, self._later)
+        return self._builds
+
+    async def has_cache(self) -> bool:
+        """Whether any build may have left something. Raises PortError."""
+        return bool(self._builds or self._context.views.steps.all() or await self._trees.cache_mounts())
+
+    async def _keep_clean(self) -> None:
+        while True:
+            await trio.sleep(CLEAN_EVERY_S)
+            await log_failure(self._clean_up, "the cache of builds was not cleaned up")
+
+    async def _clean_up(self) -> None:
+        if await self.has_cache():
+            await (await self.service()).cache.clean_up()
+
+    def _later(self, key: str, work: Callable[[], Awaitable[object]]) -> None:
+        """Run a clean-up after a build, and repeat it until it succeeds."""
+
+        async def until_done() -> None:
+            await retry_until_done(work, "what a build has left stays")
+
+        # `wanted`: a sweep that is asked for while one runs must follow it, because that one may have looked too early
+        self._tasks.begin(key, until_done, wanted=lambda: True)

@@ -1,0 +1,67 @@
+"""Runs BuildKit's own Dockerfile tests against the engine, as root.
+
+    unshare -n .venv/bin/python -m scripts.buildkit_suite PROGRAMS 'TestIntegration/slice=1-3/.*/worker=dockerd$'
+
+PROGRAMS is a folder with `dockerfile.test` (`go test -c ./frontend/dockerfile` in moby/buildkit) and `buildctl`. Each
+test starts an engine under the name `dockerd`. The worker `dockerd-containerd` also tests outputs, platforms and
+attestations. With FRONTEND_GATEWAY_ONLY=local:FILE the tests run BuildKit's frontend as an image. All base images are
+made of a static busybox, so tests that need a package manager or a known digest fail, also with dockerd.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.images import busybox_image
+from tests.support.registry import running_registry, tool
+
+IMAGES = (
+    "library/busybox:latest library/busybox:stable library/busybox:stable-musl library/alpine:latest "
+    "amd64/debian:bullseye-20230109-slim tonistiigi/hellofs:latest"
+).split()
+DOCKERD = '#!/bin/sh\ncd {root} && exec {python} -m engine "$@"\n'
+
+
+def main(programs: Path, pattern: str) -> int:
+    if any(name.startswith(("en", "eth", "wl", "docker")) for _, name in socket.if_nameindex()):
+        sys.exit("run it in a network namespace of its own: unshare -n")
+    subprocess.run((tool("ip"), "link", "set", "lo", "up"), check=True)
+    with tempfile.TemporaryDirectory(prefix="bk", ignore_cleanup_errors=True) as folder:
+        work = Path(folder)
+        with running_registry(work / "mirror") as registry:
+            image = busybox_image()
+            for name, _, tag in (each.partition(":") for each in IMAGES):
+                registry.push(name, tag, image)
+        (work / "registry").symlink_to(tool("docker-registry"))
+        (work / "dockerd").write_text(DOCKERD.format(root=Path(__file__).parents[1], python=sys.executable))
+        (work / "dockerd").chmod(0o755)
+        environment = os.environ | {
+            "PATH": f"{work}:{programs}:{os.environ['PATH']}",
+            "TMPDIR": folder,
+            "TEST_DOCKERD": "1",
+            "BUILDKIT_REGISTRY_MIRROR_DIR": str(work / "mirror"),
+        }
+        command = (programs / "dockerfile.test", "-test.v", "-test.parallel=1", f"-test.run={pattern}")
+        try:
+            return subprocess.run(command, env=environment, cwd=work, check=False).returncode
+        finally:
+            _end_processes(folder)
+
+
+def _end_processes(folder: str) -> None:
+    """End the supervisors, which outlive their engines."""
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            if f"{folder}/".encode() in path.read_bytes():
+                os.kill(int(path.parent.name), signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]).resolve(), sys.argv[2]))

@@ -1,0 +1,172 @@
+"""BuildKit's protocol without buildx: gRPC on the socket itself, graphs of clients, frontends in images, old CLIs."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from engine.build import messages as m
+from engine.build import operations as op
+from engine.build.dockerfile.steps import Output, Step, assemble
+from engine.build.graph import to_definition
+from engine.build.wire import decode, encode
+from engine.http2.connection import Connection
+from engine.http2.grpc import Caller, Status
+from engine.reactors.build.bridge import SERVICE
+from engine.reactors.build.solver import DEFINITION
+from tests.compat.test_build import write
+from tests.compat.test_buildx import build
+from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.buildx import install_buildx
+from tests.support.engine import Engine
+from tests.support.images import layer_of
+from tests.support.neighbour_host import standing_in
+from tests.support.registry import TOOLS
+
+pytestmark = pytest.mark.root
+
+CONTROL = "/moby.buildkit.v1.Control"
+BUSYBOX = Output(Step(operation=op.Source(identifier="docker-image://docker.io/library/busybox:latest")))
+BOTH = (op.Reference(input=0), op.Reference(input=1))
+
+
+@pytest.fixture(autouse=True)
+def buildx(engine: Engine) -> None:
+    install_buildx(engine)
+
+
+def step(operation: op.Operation, *sources: Output) -> Output:
+    return Output(Step(operation=operation, sources=sources))
+
+
+def run(script: str, **more: Any) -> Output:
+    process = op.Process(args=("/bin/sh", "-c", script), cwd="/")
+    return step(op.Exec(process=process, mounts=(op.Mount(dest="/"),), **more), BUSYBOX)
+
+
+def file(below: Output, path: str, data: bytes) -> Output:
+    action = op.FileAction(secondary_input=op.NONE, mkfile=op.MakeFile(path=path, mode=0o644, data=data))
+    return step(op.File(actions=(action,)), below)
+
+
+@asynccontextmanager
+async def calling(stream: Any) -> AsyncIterator[Caller]:
+    async with stream, trio.open_nursery() as nursery:
+        connection = Connection(stream)
+        await nursery.start(connection.run)
+        yield Caller(connection)
+        nursery.cancel_scope.cancel()
+
+
+def solving(name: str, result: Output) -> m.SolveRequest:
+    exporter = m.Exporter(type="moby", attributes={"name": name})
+    return m.SolveRequest(ref=name, definition=to_definition(assemble(result)), exporters=(exporter,))
+
+
+async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: Engine) -> None:
+    """API-11: a merge of trees with one base, a difference of unrelated trees, and a graph in a file."""
+    changes = step(op.Diff(*BOTH), run("echo 0 > /gone"), run("echo 1 > /added"))
+    merged = step(op.Merge(inputs=BOTH), run("echo 2 > /gone"), run("echo 3 > /kept"))
+    inner = to_definition(assemble(step(op.Merge(inputs=BOTH), merged, changes)))
+    nested = step(op.Build(builder=op.NONE, inputs={DEFINITION: BOTH[0]}), file(BUSYBOX, DEFINITION, inner))
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("graph", nested)))
+        stream = caller.connection.open(((":method", "GET"), (":scheme", "http"), (":path", "/_ping")))
+        await stream.send(b"", end=True)
+        assert await stream.receive() == b"OK"
+    assert engine.out("run", "--rm", "graph", "sh", "-c", "test ! -e /gone && cat /added /kept") == "1\n3"
+
+
+async def test_a_policy_denies_and_replaces_sources(engine: Engine) -> None:
+    deny = m.PolicyRule(action=1, selector=m.Selector(identifier="docker-image://*/busybox:*"))
+    selector = m.Selector(identifier="docker-image://*/other:*")
+    convert = m.PolicyRule(action=2, selector=selector, update=op.Source(identifier="docker-image://${1}/busybox:$2"))
+    request = solving("ruled", step(op.Source(identifier="docker-image://docker.io/library/other:latest")))
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(replace(request, policy=m.Policy(rules=(convert,)))))
+        with pytest.raises(Status, match="denied by policy"):
+            await caller.call(f"{CONTROL}/Solve", encode(replace(request, policy=m.Policy(rules=(convert, deny)))))
+
+
+async def be_the_frontend(connection: socket.socket) -> None:
+    async def solve(result: Output) -> m.Result:
+        request = m.BridgeSolveRequest(definition=to_definition(assemble(result)), evaluate=True)
+        return (
+            decode(await caller.call(f"{SERVICE}/Solve", encode(request)), m.BridgeSolveResponse).result or m.Result()
+        )
+
+    async with calling(trio.SocketStream(trio.socket.from_stdlib_socket(connection))) as caller:
+        for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune", f"{SERVICE}/NewContainer"):
+            with pytest.raises(Status, match="unknown method"):
+                await caller.call(method, b"")
+        for hostile, words in (
+            (run("true", security=op.Security.INSECURE), "security.insecure is not allowed"),
+            (run("true", network=op.Network.HOST), "network.host is not allowed"),
+            (file(run("mknod /device c 1 3"), "/device", b"to the host"), "not a regular file"),
+            (Output(BUSYBOX.step, 7), "invalid output index 7"),
+        ):
+            with pytest.raises(Status, match=words):
+                await solve(hostile)
+        ref = ((await solve(step(op.Source(identifier="local://context")))).ref or m.Ref()).id
+        listed = await caller.call(f"{SERVICE}/ReadDir", encode(m.ReadDirectoryRequest(ref=ref, path="../..")))
+        assert [entry.path for entry in decode(listed, m.ReadDirectoryResponse).entries] == ["Dockerfile"]
+        text = await caller.call(f"{SERVICE}/ReadFile", encode(m.ReadFileRequest(ref=ref, path="Dockerfile")))
+        result = await solve(run(decode(text, m.Data).data.decode()))
+        await caller.call(f"{SERVICE}/Return", encode(m.ReturnRequest(result=result)))
+
+
+def frontend(engine: Engine, folder: Path, script: str) -> Path:
+    """Build the image `frontend`, and return a context that needs it."""
+    build(engine, write(folder, {"Dockerfile": f"FROM busybox\nENTRYPOINT {script}\n"}), "-t", "frontend")
+    return write(folder, {"Dockerfile": "# syntax=frontend\necho from a script > /f\n"})
+
+
+def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path: Path) -> None:
+    """BLD-18: its process passes its pipes on to the test. CVE-2024-23653."""
+    gateway = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"]
+    with standing_in(engine.name):
+        listener = socket.create_server((gateway, 0))
+    with listener, ThreadPoolExecutor() as threads:
+        listener.settimeout(60)
+        folder = frontend(engine, tmp_path, f"env >&2; nc {gateway} {listener.getsockname()[1]}")
+        said = threads.submit(build, engine, folder, "-t", "scripted", "--build-arg", "who=you")
+        trio.run(be_the_frontend, listener.accept()[0])
+    assert "=build-arg:who=you" in said.result()
+    assert engine.out("run", "--rm", "scripted", "cat", "/f") == "from a script"
+
+
+@pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("yes nonsense", 137)])
+def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, script: str, code: int) -> None:
+    """BLD-18."""
+    said = build(engine, frontend(engine, tmp_path, script), check=False)
+    assert f"ended without a result: exit code: {code}" in said
+    settled_without_leaks(engine, besides=TRASH)
+
+
+def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Path) -> None:
+    """BLD-01: `version=2`, with the CLI of Debian 12."""
+    cli = TOOLS / "docker"
+    if not cli.exists() or b"version 20." not in subprocess.run((cli, "-v"), capture_output=True).stdout:
+        pytest.skip("no docker CLI with BuildKit inside")
+    context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /g\n", "f": b"text"})
+    environment = engine.environment | {"DOCKER_BUILDKIT": "1"}
+    subprocess.run((cli, "build", "-o", tmp_path, "-"), input=context, env=environment, check=True, timeout=60)
+    assert (tmp_path / "g").read_text() == "text"
+
+
+def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_path: Path) -> None:
+    """BLD-20: the name of a step shows the values of arguments only to the client."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nARG TOKEN\nRUN grep outside /etc/hosts && test $TOKEN\n"})
+    said = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
+    assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in said and "test swordfish" in said
+    assert json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"][0]["step"].endswith("test $TOKEN")
