@@ -132,6 +132,32 @@ def test_execs_that_are_stopped_on_their_way_end(engine: Engine) -> None:
     assert not [words for _, words in everybody("cmdline") if b"sleep\0001234" in words]
 
 
+def test_a_tracer_that_takes_the_socket_of_an_exec_can_send_nothing(engine: Engine, tmp_path: Path) -> None:
+    """It once gave itself out as the exec, and sent a socket whose close blocked the supervisor. A lease on the exec's
+    program keeps the exec on its way."""
+    script = """if True:
+        import ctypes, fcntl, os, shutil, signal, time
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+        program = os.open(shutil.copy("/bin/busybox", "/held/true"), os.O_RDONLY)
+        fcntl.fcntl(program, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        print("waiting", flush=True)
+        signal.sigwait([signal.SIGIO])
+        for number in set(map(int, os.listdir("/proc/2/fd"))) - {0, 1, 2}:
+            taken = ctypes.CDLL(None).syscall(438, os.pidfd_open(2), number, 0)
+            try: os.write(taken, b"born 0 0 ")
+            except OSError as error: print(type(error).__name__)
+            os.close(taken)
+        print(open("/proc/2/maps").read().count("memfd"), flush=True)
+        os.close(program)
+        time.sleep(999)
+    """
+    options = ("--cap-add", "SYS_PTRACE", "--security-opt", "apparmor=unconfined", "-v", f"{tmp_path}:/held")
+    container = engine.out("run", "-d", *options, *HOST_PROGRAMS, "busybox", "/usr/bin/python3", "-c", script)
+    engine.wait_for(lambda: "waiting" in engine.out("logs", container))
+    engine.cli("exec", container, "/held/true")
+    assert engine.out("logs", container).split() == ["waiting", "BrokenPipeError", "1"]
+
+
 def test_who_shares_pids_has_a_proc_of_its_own_shape(engine: Engine) -> None:
     """The procfs belongs to the other container, but masked and read-only paths are each container's own."""
     neighbour = engine.out("run", "-d", "--privileged", "busybox", "sleep", "1000")

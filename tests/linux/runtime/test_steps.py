@@ -19,7 +19,7 @@ from engine.drivers.linux.runtime.supervisor import step_list as s
 from engine.drivers.linux.runtime.supervisor.child import Settings
 from engine.drivers.ports.runtime import ExecLaunch, Stdio
 
-NAMES = {number: name for name, number in kernel.NUMBERS.items()}
+NAMES = {number: name for name, number in kernel.NUMBERS.items()} | {s.NOTE: "note"}
 SETTINGS = Settings(b"/run/rootfs", [], (), -1)
 
 
@@ -68,14 +68,14 @@ def test_only_the_expected_error_takes_the_other_branch(error: int, made: list[s
 def test_an_exec_enters_the_pid_namespace_last() -> None:
     made = follow(exec_list())
     before, inside = made[: made.index("clone")], made[made.index("clone") + 1 :]
-    order = ["setns", "close_range", "seccomp", "read", "chdir", "setresuid", "capset"]
+    order = ["setns", "madvise", "close_range", "shutdown", "seccomp", "read", "chdir", "setresuid", "capset"]
     assert [name for name in before if name in order] == order
-    assert set(inside) == {"prctl", "write", "setsid", "ioctl", "statx", "faccessat", "execve"}
+    assert set(inside) == {"prctl", "ppoll", "note", "setsid", "ioctl", "statx", "faccessat", "execve"}
 
 
 def test_a_filter_is_followed_only_by_what_it_is_known_to_allow() -> None:
     early = follow(exec_list())
-    assert set(early[early.index("seccomp") + 1 :]) <= LAST_STEPS | {"clone"}
+    assert set(early[early.index("seccomp") + 1 :]) <= LAST_STEPS | {"clone", "note"}
     assert follow(exec_list(seccomp_early=False))[-3:] == ["seccomp", "capset", "execve"]
     assert follow(exec_list(seccomp_early=False, no_new_privileges=True))[-2:] == ["seccomp", "execve"]
 

@@ -20,6 +20,8 @@ from typing import Any
 
 import msgspec
 
+from engine.drivers.linux.runtime.supervisor.kernel import SIBLING_FLAGS
+
 Instruction = tuple[int, int, int, int]
 LAST_STEPS = frozenset(
     (
@@ -33,8 +35,6 @@ LAST_STEPS = frozenset(
 )  # fmt: skip
 """System calls that a child makes between loading its filter early and executing its program (supervisor/child.py,
 `_run`), including those of Python and libc. It also forks once: see `_may_fork`."""
-FORK_FLAGS = 0x8000
-"""CLONE_PARENT, the first argument of that clone(2)."""
 
 LOAD, JUMP_EQ, JUMP_GT, JUMP_GE, JUMP, RETURN, AND = 0x20, 0x15, 0x25, 0x35, 0x05, 0x06, 0x54
 KILL_PROCESS = 0x80000000
@@ -94,8 +94,7 @@ def filter_of(seccomp: Mapping[str, Any], machine: str) -> Filter:
 
 
 def _may_fork(seccomp: Mapping[str, Any]) -> bool:
-    """Whether clone(2) is allowed with FORK_FLAGS and no other argument. Conditions other than bit tests count as
-    no."""
+    """Whether clone(2) is allowed with SIBLING_FLAGS. Conditions other than bit tests of the flags count as no."""
     rules = [rule for rule in seccomp.get("syscalls") or () if "clone" in rule["names"]]
     passing = ("SCMP_ACT_ALLOW", "SCMP_ACT_LOG")
     if not rules:
@@ -104,8 +103,8 @@ def _may_fork(seccomp: Mapping[str, Any]) -> bool:
 
 
 def _lets_fork(test: Mapping[str, Any]) -> bool:
-    value = FORK_FLAGS if test["index"] == 0 else 0
-    return bool(test["op"] == "SCMP_CMP_MASKED_EQ" and value & test["value"] == (test.get("valueTwo") or 0))
+    tests_flags = (test["index"], test["op"]) == (0, "SCMP_CMP_MASKED_EQ")
+    return bool(tests_flags and SIBLING_FLAGS & test["value"] == (test.get("valueTwo") or 0))
 
 
 def allows(seccomp: Mapping[str, Any], calls: Iterable[str]) -> bool:

@@ -4,8 +4,7 @@ Covers a container's first process, additional processes (execs), and the builde
 Forking and reaping are done elsewhere (launch.py, process_table.py). steps.py has the same steps as a list for the
 runner; a change here needs the same change there.
 
-The child reports on a packet socket that closes at exec: the master of a terminal, or a failed step. The end of the
-socket after the report `ready` means that the program runs. Children never return: they exec or `_exit`.
+The child's report (report.py) says whether the program runs. Children never return: they exec or `_exit`.
 
 Until it execs, a child has a copy of the supervisor's memory. Therefore it first closes all descriptors that it does
 not need, cannot be traced or inspected, and no longer imports modules, because an import could load code from the
@@ -31,8 +30,8 @@ import sys
 
 from . import kernel as k
 from . import process as p
-from . import report as reports
 from . import rootfs, wire
+from .report import Ends, Reporter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,24 +68,23 @@ class Settings:
         self.supervisor, self.title = supervisor, k.title_memory()
 
 
-def guard(
-    report: socket.socket, stdio: Stdio, settings: Settings, kept: set[int], steps: Callable[[], None]
-) -> NoReturn:
+def guard(ends: Ends, stdio: Stdio, settings: Settings, kept: set[int], steps: Callable[[Reporter], None]) -> NoReturn:
     """Run the child's steps, and report a failure to the supervisor. kept: descriptors that the child needs."""
     try:
         k.prctl(k.PR_SET_DUMPABLE, 0)
+        report = Reporter(ends)
         k.erase(settings.title)
-        own = {0, 1, 2, report.fileno(), stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor}
+        own = {0, 1, 2, report.sock.fileno(), stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor}
         k.close_all_but({fd for fd in own | kept if fd >= 0})
         sys.path.clear()
         sys.meta_path.clear()
-        steps()
+        steps(report)
     except p.ExecError as error:
-        reports.send(report, "error", str(error), error.exit_code, error.number)
+        report.fail(str(error), error.exit_code, error.number)
     except OSError as error:
-        reports.send(report, "error", _words(error), 0, error.errno or 0)
+        report.fail(_words(error), 0, error.errno or 0)
     except BaseException as error:
-        reports.send(report, "error", f"{type(error).__name__}: {error}", 128, 0)
+        report.fail(f"{type(error).__name__}: {error}", 128, 0)
     finally:
         os._exit(127)
     raise AssertionError
@@ -100,7 +98,7 @@ def _words(error: OSError) -> str:
     return f"{name}: {text}" if name else text
 
 
-def container(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: socket.socket) -> None:
+def container(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
     """request: the plan, the network namespace or -1, and other namespaces to join with their flags."""
     plan, netns_fd, joins = request
     label = _settle(plan, netns_fd, joins, settings)
@@ -148,7 +146,7 @@ def remapped(
     netns_fd: int,
     joins: list[tuple[int, int]],
     settings: Settings,
-    report: socket.socket,
+    report: Reporter,
     builder: socket.socket,
 ) -> None:
     """The container's own process in its user namespace. Until it becomes the namespace's root, it has the host's root
@@ -247,7 +245,7 @@ def _die_with_supervisor(settings: Settings) -> None:
         os._exit(127)
 
 
-def further(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: socket.socket) -> None:
+def further(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
     """request: the plan, a pidfd of the container's first process, and whether the child waits (prefork.py)."""
     plan, target, waits = request
     _enter(plan, target, settings)
@@ -275,14 +273,12 @@ def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
     k.join_session_keyring(plan["keyring"])
 
 
-def _fork_inside(report: socket.socket) -> None:
-    """Continue as a new process inside the pid namespace, as a child of the supervisor. This process exits. The new one
-    reports its start, which tells the supervisor its pid, and fails if the supervisor has died."""
-    if k.clone(k.CLONE_PARENT):
-        report.close()  # the supervisor waits for the socket's end, which comes when the new process execs
+def _fork_inside(report: Reporter) -> None:
+    """Continue as a new process inside the pid namespace, as a child of the supervisor. This process exits."""
+    if k.clone_sibling(report.pid_address):
+        report.sock.close()  # the supervisor waits for the hang-up, which comes when the new process execs
         os._exit(0)
     k.prctl(k.PR_SET_PDEATHSIG, signal.SIGKILL)
-    reports.send(report, "born")
     os.setsid()
 
 
@@ -313,12 +309,12 @@ def _name(plan: ContainerPlan) -> None:
         socket.sethostname(plan["hostname"])
 
 
-def _terminal(plan: ContainerPlan | ExecPlan, report: socket.socket, *, console: bool) -> int:
+def _terminal(plan: ContainerPlan | ExecPlan, report: Reporter, *, console: bool) -> int:
     stdio = plan["stdio"]
     if not stdio["tty"]:
         return -1
     master, slave = p.open_terminal(plan["process"], stdio["height"], stdio["width"], console=console)
-    reports.send(report, "terminal", fd=master)
+    report.sock.sendmsg([b"t"], wire.ancillary((master,)))
     os.close(master)
     return slave
 
@@ -328,7 +324,7 @@ def _run(
     stdio: Stdio,
     slave: int,
     settings: Settings,
-    report: socket.socket,
+    report: Reporter,
     *,
     inside: bool,
     waits: bool = False,
@@ -343,11 +339,12 @@ def _run(
         stdio = Stdio(slave, slave, slave)
     environment = p.environment_of(process)
     place((stdio.stdin, stdio.stdout, stdio.stderr))
-    k.close_all_but({0, 1, 2, report.fileno()})
+    k.close_all_but({0, 1, 2, report.sock.fileno()})
+    report.sock.shutdown(socket.SHUT_WR)
     p.bound(process)
     if not inside:
         p.filter_early(process)
-    if waits and not os.read(report.fileno(), 1):
+    if waits and not os.read(report.sock.fileno(), 1):
         os._exit(0)
     entered = p.change_directory(process, as_user=False)
     p.become(process)
@@ -360,8 +357,9 @@ def _run(
     if slave >= 0:
         p.take_terminal(0)
     path = p.find_program(process["args"][0], environment)
-    # Sent before the filter may forbid it. If the socket ends without this message, the child died during the setup.
-    reports.send(report, "ready")
+    if not report.is_heard():
+        os._exit(127)
+    report.write("ready")
     k.prctl(k.PR_SET_PDEATHSIG, 0)  # programs outlive the supervisor; a change of user has cleared it already
     p.seal(process)
     p.execute(path, process["args"], environment)

@@ -14,7 +14,7 @@ import sys
 
 from . import child, wire
 from . import kernel as k
-from . import report as reports
+from .report import Ends, Report, Reporter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
 OPTION = "--child"
 
 
-def become(theirs: socket.socket, kept: set[int]) -> NoReturn:
+def become(ends: Ends, kept: set[int]) -> NoReturn:
     """Called in the child: execute the supervisor's program again, with the descriptors that it needs. Its instructions
     come over the socket."""
     try:
-        kept = {0, 1, 2, theirs.fileno()} | {fd for fd in kept if fd >= 0}
+        kept = {0, 1, 2, *ends} | {fd for fd in kept if fd >= 0}
         k.close_all_but(kept)
         for fd in kept:
             os.set_inheritable(fd, True)
         script = sys.orig_argv.index(sys.argv[0])
-        os.execve("/proc/self/exe", [*sys.orig_argv[: script + 1], OPTION, str(theirs.fileno())], {})
+        os.execve("/proc/self/exe", [*sys.orig_argv[: script + 1], OPTION, str(ends[0])], {})
     except OSError as error:
         words = f"fork/exec /proc/self/exe: {(error.strerror or '').lower()}"
-        reports.send(theirs, "error", words, 0, error.errno or 0)
+        Reporter(ends).fail(words, 0, error.errno or 0)
     finally:
         os._exit(127)
 
 
 def prepare(
-    ours: socket.socket,
+    report: Report,
     steps: str,
     request: tuple[Any, ...],
     stdio: child.Stdio,
@@ -52,20 +52,20 @@ def prepare(
     streams = stdio.stdin, stdio.stdout, stdio.stderr
     same = settings.mountpoint, settings.limits, settings.ignored_signals, settings.supervisor
     try:  # noqa: SIM105 - saves an import in a process that is forked at every start
-        wire.send(ours, (steps, request, streams, same, list(kept)))
+        wire.send(report.sock, (report.ends, steps, request, streams, same, list(kept)))
     except BrokenPipeError:
         pass
 
 
 def main(fd: int) -> NoReturn:
     """Called in the new program."""
-    report = socket.socket(fileno=fd)
-    message = wire.receive(report)
+    with socket.socket(fileno=os.dup(fd)) as sock:
+        message = wire.receive(sock)
     if message is None:
         os._exit(127)
-    steps, request, streams, same, kept = message[0]
+    ends, steps, request, streams, same, kept = message[0]
     stdio, settings = child.Stdio(*streams), child.Settings(*same)
     for each in (fd, *streams, *kept, settings.supervisor):
         if each >= 0:
             os.set_inheritable(each, False)
-    child.guard(report, stdio, settings, set(kept), lambda: child.STEPS[steps](request, stdio, settings, report))
+    child.guard(ends, stdio, settings, set(kept), lambda report: child.STEPS[steps](request, stdio, settings, report))

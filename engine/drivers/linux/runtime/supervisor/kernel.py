@@ -40,7 +40,9 @@ MOVE_MOUNT_F_EMPTY_PATH = 4
 MOVE_MOUNT_T_EMPTY_PATH = 0x40
 MOUNT_ATTR_RDONLY, MOUNT_ATTR_IDMAP = 1, 0x00100000
 NS_GET_USERNS = 0xB701
-CLONE_PARENT = 0x8000
+CLONE_PARENT, CLONE_PARENT_SETTID = 0x8000, 0x100000
+SIBLING_FLAGS = CLONE_PARENT | CLONE_PARENT_SETTID
+PROT_READ_WRITE, MAP_SHARED, MADV_DONTFORK = 3, 1, 10
 
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER, PR_CAPBSET_DROP = 15, 36, 24
 PR_SET_PDEATHSIG, PR_SET_DUMPABLE, PR_SET_KEEPCAPS, PR_SET_NO_NEW_PRIVS, PR_CAP_AMBIENT = 1, 4, 8, 38, 47
@@ -58,18 +60,18 @@ runc."""
 
 MACHINES = ("x86_64", "aarch64")
 NUMBERS_BY_MACHINE = {
-    "bpf": (321, 280),
-    "capget": (125, 90), "capset": (126, 91), "chdir": (80, 49), "clone": (56, 220), "clone3": (435, 435),
-    "close": (3, 57), "close_range": (436, 436), "dup3": (292, 24), "execve": (59, 221), "exit_group": (231, 94),
-    "faccessat": (269, 48), "fchdir": (81, 50), "fchownat": (260, 54), "fsconfig": (431, 431), "fsmount": (432, 432),
-    "fsopen": (430, 430), "fstatfs": (138, 44), "getcwd": (79, 17), "ioctl": (16, 29), "keyctl": (250, 219),
-    "mkdirat": (258, 34), "mknodat": (259, 33), "mount": (165, 40), "mount_setattr": (442, 442),
-    "move_mount": (429, 429), "open_tree": (428, 428), "openat": (257, 56), "openat2": (437, 437),
-    "pidfd_open": (434, 434), "pivot_root": (155, 41), "ppoll": (271, 73), "prctl": (157, 167), "prlimit64": (302, 261),
-    "read": (0, 63), "seccomp": (317, 277), "sendmsg": (46, 211), "setgroups": (116, 159), "sethostname": (170, 161),
-    "setns": (308, 268), "setresgid": (119, 149), "setresuid": (117, 147), "setsid": (112, 157), "socket": (41, 198),
-    "statx": (332, 291), "symlinkat": (266, 36), "umask": (95, 166), "umount2": (166, 39), "unlinkat": (263, 35),
-    "unshare": (272, 97), "write": (1, 64),
+    "bpf": (321, 280), "capget": (125, 90), "capset": (126, 91), "chdir": (80, 49), "clone": (56, 220),
+    "clone3": (435, 435), "close": (3, 57), "close_range": (436, 436), "dup3": (292, 24), "execve": (59, 221),
+    "exit_group": (231, 94), "faccessat": (269, 48), "fchdir": (81, 50), "fchownat": (260, 54), "fsconfig": (431, 431),
+    "fsmount": (432, 432), "fsopen": (430, 430), "fstatfs": (138, 44), "getcwd": (79, 17), "ioctl": (16, 29),
+    "keyctl": (250, 219), "madvise": (28, 233), "mkdirat": (258, 34), "mknodat": (259, 33), "mmap": (9, 222),
+    "mount": (165, 40), "mount_setattr": (442, 442), "move_mount": (429, 429), "open_tree": (428, 428),
+    "openat": (257, 56), "openat2": (437, 437), "pidfd_open": (434, 434), "pivot_root": (155, 41), "ppoll": (271, 73),
+    "prctl": (157, 167), "prlimit64": (302, 261), "read": (0, 63), "seccomp": (317, 277), "sendmsg": (46, 211),
+    "setgroups": (116, 159), "sethostname": (170, 161), "setns": (308, 268), "setresgid": (119, 149),
+    "setresuid": (117, 147), "setsid": (112, 157), "shutdown": (48, 210), "socket": (41, 198), "statx": (332, 291),
+    "symlinkat": (266, 36), "umask": (95, 166), "umount2": (166, 39), "unlinkat": (263, 35), "unshare": (272, 97),
+    "write": (1, 64),
 }  # fmt: skip
 NUMBERS = {name: both[MACHINES.index(os.uname().machine)] for name, both in NUMBERS_BY_MACHINE.items()}
 """The numbers of system calls on this machine."""
@@ -135,10 +137,18 @@ def clone3(flags: int, cgroup_fd: int = -1) -> int:
     return _call("clone3", arguments, len(arguments))
 
 
-def clone(flags: int) -> int:
-    """Like `clone3`, with the older system call, whose arguments seccomp profiles can check, so that they may allow
-    it."""
-    return _call("clone", flags if flags & CLONE_PARENT else flags | SIGCHLD, 0, 0, 0, 0)
+def clone_sibling(pid_address: int) -> int:
+    """Fork a child of this process's parent. The kernel writes its pid to the address before it runs. This is the older
+    system call, whose arguments seccomp profiles can check, so that they may allow it."""
+    return _call("clone", SIBLING_FLAGS, 0, pid_address, 0, 0)
+
+
+def map_shared(fd: int, size: int, *, inherited: bool = True) -> int:
+    """Map a file, and return its address. inherited: by children."""
+    address = _call("mmap", 0, size, PROT_READ_WRITE, MAP_SHARED, fd, 0)
+    if not inherited:
+        _call("madvise", address, size, MADV_DONTFORK)
+    return address
 
 
 def inotify() -> int:

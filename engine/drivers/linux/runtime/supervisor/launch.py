@@ -8,9 +8,10 @@ import resource
 import signal
 import socket
 
-from . import child, fresh, report
+from . import child, fresh
 from . import kernel as k
 from .child import Settings, Stdio
+from .report import Ends, Report
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,25 +28,19 @@ def fork_container(
 ) -> Forked:
     """Fork a container's first process. joins: namespaces with their flags. Raises OSError if its user namespace no
     longer exists, or if the clone is refused."""
-    ours, theirs = report.pair()
-    owner = -1
-    try:
-        kept = {netns_fd, *(fd for fd, _ in joins)}
-        if plan["user_namespace"] is not None:
+    with Report() as report:
+        if plan["user_namespace"] is None:
+            kept = {netns_fd, *(fd for fd, _ in joins)}
+            pids = [_clone(plan["clone_flags"], plan["cgroup"]["into"])]
+            _go_on(pids[0], "container", (plan, netns_fd, joins), stdio, settings, kept, report, anew=plan["traced"])
+        else:
             path = plan["user_namespace"]["path"]
             owner = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if path else k.owner_of(netns_fd)
-            return _fork_remapped(plan, stdio, netns_fd, joins, settings, (ours, theirs), owner)
-        pid = _clone(plan["clone_flags"], plan["cgroup"]["into"])
-        _go_on(pid, "container", (plan, netns_fd, joins), stdio, settings, kept, (ours, theirs), anew=plan["traced"])
-    except BaseException:
-        ours.close()
-        raise
-    finally:
-        theirs.close()
-        if owner >= 0:
-            os.close(owner)
-    ours.setblocking(False)
-    return (0, ours, (pid,)) if plan["pid_namespace"] else (pid, ours, ())
+            try:
+                pids = _fork_remapped(plan, stdio, netns_fd, joins, settings, report.ends, owner)
+            finally:
+                os.close(owner)
+    return (0, report, tuple(pids)) if plan["pid_namespace"] else (pids[0], report, tuple(pids[1:]))
 
 
 def fork_placeholder() -> int:
@@ -66,13 +61,12 @@ def _fork_remapped(
     netns_fd: int,
     joins: list[tuple[int, int]],
     settings: Settings,
-    reports: tuple[socket.socket, socket.socket],
+    ends: Ends,
     owner: int,
-) -> Forked:
+) -> list[int]:
     """Start a container with a user namespace (`owner`) in two processes. The container's own process may not mount its
     file tree. So a builder, which has the host's user namespace and the container's other namespaces, creates the tree
-    and passes it as one detached mount."""
-    ours, theirs = reports
+    and passes it as one detached mount. Returns both pids."""
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         pid = _clone(plan["clone_flags"], plan["cgroup"]["into"], user_namespace=owner)
@@ -80,11 +74,11 @@ def _fork_remapped(
             kept = {netns_fd, near.fileno(), *(fd for fd, _ in joins)}
             far.close()
             child.guard(
-                theirs,
+                ends,
                 stdio,
                 settings,
                 kept,
-                lambda: child.remapped(plan, stdio, netns_fd, joins, settings, theirs, near),
+                lambda report: child.remapped(plan, stdio, netns_fd, joins, settings, report, near),
             )
         target = k.pidfd_open(pid)
         # The host's pid namespace if the container joins another's
@@ -95,32 +89,24 @@ def _fork_remapped(
                 near.close()
                 none = Stdio(-1, -1, -1)
                 kept = {target, owner, far.fileno()}
-                child.guard(theirs, none, settings, kept, lambda: child.build(plan, settings, pid, target, owner, far))
+                child.guard(ends, none, settings, kept, lambda _: child.build(plan, settings, pid, target, owner, far))
         finally:
             os.close(target)
             os.close(inside)
     finally:
         near.close()
         far.close()
-    ours.setblocking(False)
-    return (0, ours, (pid, builder)) if plan["pid_namespace"] else (pid, ours, (builder,))
+    return [pid, builder]
 
 
 def fork_exec(plan: ExecPlan, stdio: Stdio, target: int, settings: Settings, *, waits: bool) -> Forked:
     """Fork the helper of an additional process, in a container's cgroup and outside its pid namespace. target: a pidfd
     of the container's first process. waits: see prefork.py."""
-    ours, theirs = report.pair()
-    try:
+    with Report() as report:
         kept = {target, *plan["cgroup"]["join"]}
         pid = _clone(0, plan["cgroup"]["into"])
-        _go_on(pid, "further", (plan, target, waits), stdio, settings, kept, (ours, theirs), anew=plan["traced"])
-    except BaseException:
-        ours.close()
-        raise
-    finally:
-        theirs.close()
-    ours.setblocking(False)
-    return 0, ours, (pid,)
+        _go_on(pid, "further", (plan, target, waits), stdio, settings, kept, report, anew=plan["traced"])
+    return 0, report, (pid,)
 
 
 def _go_on(
@@ -130,19 +116,18 @@ def _go_on(
     stdio: Stdio,
     settings: Settings,
     kept: set[int],
-    reports: tuple[socket.socket, socket.socket],
+    report: Report,
     *,
     anew: bool,
 ) -> None:
     """After the clone: the child (pid 0) executes its steps and never returns. anew: give it its own memory
     (fresh.py)."""
-    ours, theirs = reports
     if pid and anew:
-        fresh.prepare(ours, steps, request, stdio, settings, kept)
+        fresh.prepare(report, steps, request, stdio, settings, kept)
     elif not pid and anew:
-        fresh.become(theirs, kept | {stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor})
+        fresh.become(report.ends, kept | {stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor})
     elif not pid:
-        child.guard(theirs, stdio, settings, kept, lambda: child.STEPS[steps](request, stdio, settings, theirs))
+        child.guard(report.ends, stdio, settings, kept, lambda own: child.STEPS[steps](request, stdio, settings, own))
 
 
 def _clone(flags: int, cgroup: str, pid_namespace: int = -1, *, user_namespace: int = -1) -> int:

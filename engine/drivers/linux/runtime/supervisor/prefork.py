@@ -51,7 +51,7 @@ class Prefork:
             return None
         assert process.report is not None
         try:
-            process.report.send(b"!")
+            process.report.sock.send(b"!")
         except OSError:  # the child has exited
             self._end(key)
             return None

@@ -13,7 +13,7 @@ import sys
 import time
 
 from . import cgroups
-from . import report as reports
+from .loop import HANGUP
 from .ooms import Ooms
 
 TYPE_CHECKING = False
@@ -55,8 +55,6 @@ class ProcessTable:
         self._starting: set[Process] = set()
         self._declined: set[str] = set()
         self._strays: dict[int, int] = {}
-        self._unborn: list[Process] = []
-        """Processes that their helper has not forked yet, or whose first report was not read."""
         self.by_pid: dict[int, Process] = {}
         self.exits: dict[tuple[str, str, int], ExitRecord] = {}
         """By container, exec and run, until they are forgotten."""
@@ -69,7 +67,7 @@ class ProcessTable:
 
     def is_traced(self, pids: str) -> bool:
         """Whether any process in this container's pid namespace may trace others."""
-        return any(process.traces and process.pids == pids for process in self.by_pid.values())
+        return any(process.traces and process.pids == pids for process in self._by_key.values())
 
     @property
     def starting(self) -> int:
@@ -86,16 +84,20 @@ class ProcessTable:
     # ---- starts
 
     def hear(self, process: Process) -> None:
-        """Read a child's reports until it execs. The child exists already, or its helper will fork it."""
+        """Wait until a child execs. The child exists already, or its helper will fork it."""
         assert process.report is not None
         self.helpers.update((pid, lambda status: None) for pid in process.builders)
         if process.pid:
             self.by_pid[process.pid] = process
-        else:
-            self._unborn.append(process)
-            self._wake_unborn(process, STOPPED_LOOKS)
         self.enter(process)
-        self._loop.watch(process.report.fileno(), lambda events: self._on_report(process))
+        self._keep_going(process, STOPPED_LOOKS)
+        self._loop.watch(process.report.sock.fileno(), lambda events: self._on_report(process), HANGUP)
+
+    def _learn_pid(self, process: Process) -> None:
+        """Find out whether the helper of a process has forked it."""
+        if not process.pid and process.report is not None and (pid := process.report.pid()):
+            process.pid = pid
+            self.by_pid[pid] = process
 
     def enter(self, process: Process) -> None:
         """Add a process to the table, possibly without a pid."""
@@ -109,51 +111,26 @@ class ProcessTable:
         if process.pid in self._strays:
             self._on_exit(process, self._strays.pop(process.pid))
 
-    def _on_report(self, process: Process, *, reaped: bool = False, births: bool = False) -> None:
-        """Read the child's reports until it execs or fails. reaped: the child has ended, so all its reports can be read
-        now. births: stop when its pid is known."""
-        report = process.report
+    def _on_report(self, process: Process, *, reaped: bool = False) -> None:
+        """The child has executed its program, or it has ended. reaped: its pid is free already."""
+        self._learn_pid(process)
+        report, process.report = process.report, None
         assert report is not None
-        failure: reports.Report | None = None
-        while True:
-            try:
-                message = reports.receive(report)
-            except BlockingIOError:
-                if not reaped:
-                    return
-                break  # its helper may still be running, and has the other end of the socket open too
-            if message is None:
-                break
-            if message.kind == "terminal" and process.shape["tty"] and process.master < 0:
-                process.master, message.fd = message.fd, -1
-            elif message.kind == "born" and not process.pid:
-                self._unborn.remove(process)
-                process.pid = message.sender
-                self.by_pid[process.pid] = process
-                self._keep_going(process, STOPPED_LOOKS)
-                if births:
-                    return
-            elif message.kind == "ready":
-                process.ready = True
-            elif message.kind in ("error", "declined"):
-                failure = message
-            if message.fd >= 0:
-                os.close(message.fd)
-            if failure is not None:
-                break
-        self._loop.unwatch(report.fileno())
+        note = report.note()
+        if process.shape["tty"]:
+            process.master = report.terminal()
+        self._loop.unwatch(report.sock.fileno())
         self._loop.forget(process)
         report.close()
-        process.report = None
-        if failure is None and process.ready:
+        if note.kind == "ready":
             self._is_there(process)
-        elif failure is None:  # an OOM kill, for example: the limit was too low even for the setup
-            self.fail(process, KILLED_IN_SETUP, 128, 0, reaped=reaped)
-        elif failure.kind == "declined" and process.second_way is not None:
-            self._log_once(f"a list of steps ended at system call {failure.words[:8]!r}, errno {failure.number & 0xFF}")
+        elif note.kind == "error":
+            self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
+        elif note.kind == "declined" and process.second_way is not None:
+            self._log_once(f"a list of steps ended at system call {note.words[:8]!r}, errno {note.number}")
             self._fork_again(process, process.second_way, reaped=reaped)
-        else:
-            self.fail(process, failure.words, failure.exit_code, failure.number, reaped=reaped)
+        else:  # an OOM kill, for example: the limit was too low even for the setup
+            self.fail(process, KILLED_IN_SETUP, 128, 0, reaped=reaped)
 
     def _log_once(self, line: str) -> None:
         if line not in self._declined and len(self._declined) < DECLINED_LINES_MAX:
@@ -165,7 +142,7 @@ class ProcessTable:
         left = {pid for pid in process.builders if pid in self.helpers}
         left |= {process.pid} if process.pid and not reaped else set()
         self._remove(process)
-        process.pid, process.builders, process.ready, process.second_way = 0, (), False, None
+        process.pid, process.builders, process.second_way = 0, (), None
         self.enter(process)
 
         def go_on(status: int = 0) -> None:
@@ -175,6 +152,8 @@ class ProcessTable:
                 second_way()
             except OSError as error:
                 self.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
+            except Exception as error:  # a request waits for the outcome
+                self.fail(process, f"{type(error).__name__}: {error}", 128, 0, reaped=True)
             else:
                 self.hear(process)
 
@@ -188,24 +167,12 @@ class ProcessTable:
         The request would then never get a reply."""
 
         def look() -> None:
-            stopped = _is_stopped(process.pid)
+            self._learn_pid(process)
+            stopped = bool(process.pid) and _is_stopped(process.pid)
             if stopped:
                 os.kill(process.pid, signal.SIGCONT if looks else signal.SIGKILL)
             if looks or not stopped:
                 self._keep_going(process, looks - stopped)
-
-        self._loop.after(STOPPED_LOOK_S, process, look)
-
-    def _wake_unborn(self, process: Process, looks: int) -> None:
-        """Like `_keep_going`, for a child that was stopped before it could report its pid: it is one of the stopped
-        children that the table does not know."""
-
-        def look() -> None:
-            if process in self._unborn:
-                stopped = [pid for pid in _children() if pid not in self.by_pid and _is_stopped(pid)]
-                for pid in stopped:
-                    os.kill(pid, signal.SIGCONT if looks else signal.SIGKILL)
-                self._wake_unborn(process, max(0, looks - bool(stopped)))
 
         self._loop.after(STOPPED_LOOK_S, process, look)
 
@@ -250,8 +217,6 @@ class ProcessTable:
     def _remove(self, process: Process) -> None:
         self.by_pid.pop(process.pid, None)
         self._starting.discard(process)
-        if process in self._unborn:
-            self._unborn.remove(process)
         if self._by_key.get(process.key) is process:
             del self._by_key[process.key]
 
@@ -271,8 +236,8 @@ class ProcessTable:
                 continue
             helper = self.helpers.pop(pid, None)
             if helper is None and pid not in self.by_pid:
-                for unborn in list(self._unborn):
-                    self._on_report(unborn, births=True)
+                for starting in self._starting:
+                    self._learn_pid(starting)
             process = self.by_pid.get(pid)
             if helper is not None:
                 helper(status)
@@ -286,8 +251,9 @@ class ProcessTable:
 
     def kill(self) -> None:
         """Kill all processes of containers, and wait for all children."""
-        for process in self._unborn:
+        for process in self._starting:
             self._end_builders(process)
+            self._learn_pid(process)
         for pid in self.by_pid:
             os.kill(pid, signal.SIGKILL)
         waiting = {*self.by_pid, *self.helpers}
@@ -329,15 +295,6 @@ class ProcessTable:
 
     def _tell_oom(self, process: Process, count: int) -> None:
         self._engines.push("oom", {"container_id": process.id, "run": process.run, "count": count})
-
-
-def _children() -> list[int]:
-    """Return this process's children, which exist until they are reaped; none if the kernel does not list them."""
-    try:
-        with open(f"/proc/self/task/{os.getpid()}/children") as children:
-            return [int(pid) for pid in children.read().split()]
-    except OSError:
-        return []
 
 
 def _is_stopped(pid: int) -> bool:

@@ -1,71 +1,116 @@
-"""The reports that a child sends to the supervisor until it executes its program.
+"""How the supervisor learns what became of a child until it executes its program.
 
-The packets are text, not marshal: a process of the container that may trace others could send its own packets through a
-child's socket, and decoding foreign marshal data is not safe. The kernel adds the sender's pid, so the supervisor
-learns the pid of a child that another child has forked.
+A process of the container that may trace others can take over everything that a child has inside its pid namespace. So
+the child has nothing there that could mislead or block the supervisor:
+
+- The *socket* brings the child its instructions, and hangs up when the child executes its program or ends. The child
+  may send a terminal through it, and shuts that direction down before it can be seen. A descriptor from a container
+  could block the supervisor in close(2).
+- The *note* is a text in shared memory, which the supervisor reads after the hang-up. A false one concerns only this
+  process.
+- The *pid* of a process that a helper forks is written by the kernel, to memory that the new process does not inherit.
 """
 
 from __future__ import annotations
 
-import array
+import ctypes
 import os
+import select
 import socket
-import struct
+import sys
 
-PACKET_MAX = 16 << 10
-_CREDENTIALS = 2  # SCM_CREDENTIALS, which Python does not define
-_ANCILLARY = socket.CMSG_SPACE(12) + socket.CMSG_SPACE(4)
+from . import kernel as k
+
+NOTE_BYTES, PID_BYTES = 16 << 10, 4
+"""runner.c maps the note with the same size."""
+
+Ends = tuple[int, int, int]
+"""The child's descriptors: socket, note and pid."""
+
+
+class Note:
+    """kind: `ready` (only exec was left), `error` (with words, exit_code, and errno as `number`), `declined` (a step of
+    a list failed; words: the number of its system call), or anything else if the child did not get that far."""
+
+    __slots__ = ("exit_code", "kind", "number", "words")
+
+    def __init__(self, data: bytes) -> None:
+        fields = data.partition(b"\0")[0].decode(errors="replace").split(" ", 3)
+        self.kind, exit_code, number, self.words = (*fields, "", "", "")[:4]
+        self.exit_code, self.number = (int(text[:3]) & 0xFF if text.isdecimal() else 0 for text in (exit_code, number))
+
+
+def note(kind: str, words: str = "", exit_code: int = 0, number: int = 0) -> bytes:
+    return f"{kind} {exit_code} {number} {words}".encode(errors="replace")[: NOTE_BYTES - 1] + b"\0"
 
 
 class Report:
-    """kind: `terminal` (fd: its master), `born` (the child is inside the container's pid namespace), `ready` (only exec
-    is left), `error` (words, exit_code, and errno as `number`), `declined` (a step of a list failed; words: its system
-    call's number). sender: the pid in the supervisor's pid namespace."""
+    """The supervisor's side. `with Report() as report:` surrounds the fork, and closes everything if that fails."""
 
-    __slots__ = ("exit_code", "fd", "kind", "number", "sender", "words")
+    def __enter__(self) -> Report:
+        self.sock, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._memory: list[int] = []
+        try:
+            for size in (NOTE_BYTES, PID_BYTES):
+                self._memory.append(os.memfd_create("report", os.MFD_CLOEXEC))
+                os.ftruncate(self._memory[-1], size)
+        except OSError:
+            self.close()
+            raise
+        return self
 
-    def __init__(self, sender: int, kind: str, words: str, exit_code: int, number: int, fd: int) -> None:
-        self.sender, self.kind, self.words = sender, kind, words
-        self.exit_code, self.number, self.fd = exit_code, number, fd
+    def __exit__(self, kind: object, *_: object) -> None:
+        self._theirs.close()
+        self.sock.setblocking(False)
+        if kind is not None:
+            self.close()
+
+    @property
+    def ends(self) -> Ends:
+        return self._theirs.fileno(), self._memory[0], self._memory[1]
+
+    def note(self) -> Note:
+        return Note(os.pread(self._memory[0], NOTE_BYTES, 0))
+
+    def pid(self) -> int:
+        """Return the pid of the process that the child has forked; 0 if there is none yet."""
+        return int.from_bytes(os.pread(self._memory[1], PID_BYTES, 0), sys.byteorder)
+
+    def terminal(self) -> int:
+        """Return the master of the child's terminal; -1 if it has sent none."""
+        try:
+            master = socket.recv_fds(self.sock, 1, 1)[1][0]
+        except (OSError, IndexError):
+            return -1
+        os.set_inheritable(master, False)
+        return master
+
+    def close(self) -> None:
+        self.sock.close()
+        self._theirs.close()
+        while self._memory:
+            os.close(self._memory.pop())
 
 
-def pair() -> tuple[socket.socket, socket.socket]:
-    """Return the supervisor's end and the child's."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    ours.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-    return ours, theirs
+class Reporter:
+    """The side of a child of the interpreter. It needs only the socket's descriptor afterwards."""
 
+    def __init__(self, ends: Ends) -> None:
+        self.sock = socket.socket(fileno=ends[0])
+        self._note = k.map_shared(ends[1], NOTE_BYTES)
+        self.pid_address = k.map_shared(ends[2], PID_BYTES, inherited=False)
 
-def packet(kind: str, words: str = "", exit_code: int = 0, number: int = 0) -> bytes:
-    return f"{kind} {exit_code} {number} {words}".encode(errors="replace")[:PACKET_MAX]
+    def write(self, kind: str, words: str = "", exit_code: int = 0, number: int = 0) -> None:
+        text = note(kind, words, exit_code, number)
+        ctypes.memmove(self._note, text, len(text))
 
+    def fail(self, words: str, exit_code: int, number: int) -> None:
+        """A process and its builder share the note. The first error is the cause of the other."""
+        if not ctypes.string_at(self._note).startswith(b"error"):
+            self.write("error", words, exit_code, number)
 
-def send(sock: socket.socket, kind: str, words: str = "", exit_code: int = 0, number: int = 0, fd: int = -1) -> None:
-    """Raises BrokenPipeError if the supervisor has died."""
-    rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", (fd,)))] if fd >= 0 else []
-    sock.sendmsg([packet(kind, words, exit_code, number)], rights)
-
-
-def receive(sock: socket.socket) -> Report | None:
-    """Return the next report; None at the end, and for an invalid packet. Raises BlockingIOError if there is none
-    now."""
-    try:
-        data, messages, _, _ = sock.recvmsg(PACKET_MAX, _ANCILLARY, socket.MSG_CMSG_CLOEXEC)
-    except ConnectionResetError:
-        # The child ended before it read what was sent to it. The kernel says so once; its reports come after that.
-        data, messages, _, _ = sock.recvmsg(PACKET_MAX, _ANCILLARY, socket.MSG_CMSG_CLOEXEC)
-    sender, fds = 0, array.array("i")
-    for level, kind, payload in messages:
-        if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-            fds.frombytes(payload[: len(payload) - len(payload) % 4])
-        elif level == socket.SOL_SOCKET and kind == _CREDENTIALS:
-            sender = struct.unpack("3i", payload)[0]
-    for fd in fds[1:]:
-        os.close(fd)
-    try:
-        name, exit_code, number, words = data.decode(errors="replace").split(" ", 3)
-        return Report(sender, name, words, int(exit_code), int(number), fds[0] if fds else -1)
-    except ValueError:
-        for fd in fds[:1]:
-            os.close(fd)
-        return None
+    def is_heard(self) -> bool:
+        """Whether the supervisor still waits for this child."""
+        watch = select.poll()
+        watch.register(self.sock, 0)
+        return not watch.poll(0)

@@ -10,12 +10,14 @@
 #include <stdint.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
-enum { FORMAT = 1, DESCRIPTORS = 64, REGISTERS = 1024, LIST_BYTES = 128 << 10, COMPARE = 0xffff, ANY_ERROR = 0xffff };
+enum { FORMAT = 2, DESCRIPTORS = 64, REGISTERS = 1024, LIST_BYTES = 128 << 10, NOTE_BYTES = 16 << 10 };
+enum { NOTE = 0xfffe, COMPARE = 0xffff, ANY_ERROR = 0xffff };
 enum { VALUE, OFFSET, REGISTER, ADDRESS };
 
 /* The first six words are the arguments. One byte for the kind of each word follows the words, then the strings. */
@@ -26,6 +28,7 @@ struct step {
 };
 
 static int64_t registers[REGISTERS], list[LIST_BYTES / 8];
+static char *note; /* shared with the supervisor: see report.py */
 
 static long perform(struct step *step)
 {
@@ -39,6 +42,8 @@ static long perform(struct step *step)
 			w[i] = registers[w[i]];
 		else if (kinds[i] == ADDRESS)
 			w[i] = (int64_t)&registers[w[i]];
+	if (step->number == NOTE)
+		return stpcpy(note, (char *)w[0]) - note;
 	if (step->number != COMPARE)
 		return syscall(step->number, w[0], w[1], w[2], w[3], w[4], w[5]);
 	errno = ECANCELED;
@@ -46,9 +51,9 @@ static long perform(struct step *step)
 }
 
 /* Returns only if the list does not reach its execve. */
-static void follow_list(int report)
+static void follow_list(int socket)
 {
-	ssize_t size = read(report, list, sizeof list);
+	ssize_t size = read(socket, list, sizeof list);
 
 	for (ssize_t at = 0; at < size;) {
 		struct step *step = (struct step *)((char *)list + at);
@@ -57,16 +62,14 @@ static void follow_list(int report)
 		if ((registers[step->result] = perform(step)) >= 0)
 			continue;
 		if (step->expected != errno && step->expected != ANY_ERROR) {
-			char text[64];
-
-			syscall(SYS_write, report, text, snprintf(text, sizeof text, "declined 0 %d %d", errno, step->number));
+			sprintf(note, "declined 0 %d %d", errno, step->number);
 			return;
 		}
 		at += step->skip;
 	}
 }
 
-/* The descriptors become the first registers. The first is the socket to the supervisor, the last may be a cgroup. */
+/* The descriptors become the first registers. The first two are socket and note; the last may be a cgroup. */
 static long create(uint64_t flags, const int *fds, int count)
 {
 	struct clone_args arguments = { .flags = flags | CLONE_PARENT };
@@ -78,7 +81,8 @@ static long create(uint64_t flags, const int *fds, int count)
 		return pid < 0 ? -errno : pid;
 	for (int i = 0; i < count; i++)
 		registers[i] = fds[i];
-	if (dup2(1, 0) == 0)
+	note = mmap(NULL, NOTE_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
+	if (note != MAP_FAILED && dup2(1, 0) == 0)
 		follow_list(fds[0]);
 	_exit(127);
 }

@@ -14,7 +14,8 @@ import struct
 import sys
 
 from . import kernel as k
-from . import process, report, step_list, wire
+from . import process, step_list, wire
+from .report import Report
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,26 +49,18 @@ class Runner:
     def is_there(self) -> bool:
         return self._program >= 0
 
-    def create(self, flags: int, cgroup: str, fds: tuple[int, ...], steps: bytes) -> tuple[int, socket.socket]:
-        """Create a process that follows a list, and return its pid and the socket for its reports. flags: of clone(2).
+    def create(self, flags: int, cgroup: str, fds: tuple[int, ...], steps: bytes) -> tuple[int, Report]:
+        """Create a process that follows a list, and return its pid and its report. flags: of clone(2).
         cgroup: a directory of the unified hierarchy, or "". Raises OSError; no step has been made then."""
-        ours, theirs = report.pair()
-        into: tuple[int, ...] = ()
+        into = (os.open(cgroup, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC),) if cgroup else ()
         try:
-            if cgroup:
-                into = (os.open(cgroup, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC),)
-            pid = self._ask(flags | (k.CLONE_INTO_CGROUP if cgroup else 0), (theirs.fileno(), *fds, *into))
-            # Only now: a process whose pid is not known must do nothing.
-            ours.setblocking(False)
-            ours.send(steps)
-        except BaseException:
-            ours.close()
-            raise
+            with Report() as report:
+                pid = self._ask(flags | (k.CLONE_INTO_CGROUP if cgroup else 0), (*report.ends, *fds, *into))
+                report.sock.send(steps)  # only now: a process whose pid is not known must do nothing
         finally:
-            theirs.close()
             for fd in into:
                 os.close(fd)
-        return pid, ours
+        return pid, report
 
     def _ask(self, flags: int, fds: tuple[int, ...]) -> int:
         sock = self._sock or self._start()

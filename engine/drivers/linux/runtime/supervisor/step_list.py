@@ -13,10 +13,12 @@ import struct
 
 from . import kernel as k
 
-FORMAT = 1
+FORMAT = 2
 """Changes with the format, here and in runner.c, so that a runner of another version is not used."""
 BYTES_MAX = 128 << 10
-ANY_ERROR = COMPARE = 0xFFFF
+ANY_ERROR = 0xFFFF
+NOTE, COMPARE = 0xFFFE, 0xFFFF
+"""The two steps that are no system calls."""
 VALUE, OFFSET, REGISTER, ADDRESS = range(4)
 HEADER = struct.Struct("IIHHHH")
 """The step's size, the bytes to skip, the system call, the number of words, the result's register, the expected
@@ -56,6 +58,11 @@ def call(name: str, *arguments: Argument, to: Register = RESULT) -> bytes:
 def require(register: Register, value: int, mask: int = -1) -> bytes:
     """Return a step that fails unless these bits of a register have this value."""
     return _step(COMPARE, (register, mask, value), RESULT)
+
+
+def note(text: bytes) -> bytes:
+    """Return a step that leaves the supervisor a note (report.py)."""
+    return _step(NOTE, (text,), RESULT)
 
 
 def assign(register: Register, value: Argument) -> bytes:

@@ -4,7 +4,7 @@ A list has the steps of child.py and process.py in their order, and those module
 messages and no rare cases. If it cannot be written or one of its steps fails, a child of the interpreter starts again
 from the beginning (native_runs.py).
 
-The process gets these descriptors: the socket for its reports, its three streams, the namespaces to join, and for an
+The process gets these descriptors: the three of its report, its three streams, the namespaces to join, and for an
 exec the files through which it joins cgroups.
 """
 
@@ -32,21 +32,23 @@ if TYPE_CHECKING:
     from .child import Settings
     from .plans import ContainerPlan, ExecPlan, ProcessPlan
 
-REPORT, STDIN, STDOUT, STDERR, FIRST_NAMESPACE = map(Register, range(5))
+REPORT, _NOTE, PID, STDIN, STDOUT, STDERR, FIRST_NAMESPACE = map(Register, range(7))
 REPORT_FD = 3
 """The runner has only 0, 1 and 2 open when it receives the descriptors."""
 PATH_ENTRIES_MAX = 64
 
 _DIE_WITH_SUPERVISOR = call("prctl", k.PR_SET_PDEATHSIG, signal.SIGKILL)
 # The socket has hung up if the supervisor died before it could trigger the signal.
-_BEGIN = s.require(REPORT, REPORT_FD) + _DIE_WITH_SUPERVISOR
-_BEGIN += call("ppoll", (REPORT,), 1, (0, 0)) + s.require(RESULT, 0)
+_IS_HEARD = call("ppoll", (REPORT,), 1, (0, 0)) + s.require(RESULT, 0)
+_BEGIN = s.require(REPORT, REPORT_FD) + _DIE_WITH_SUPERVISOR + _IS_HEARD
 _SETSID, _NO_NEW_PRIVILEGES = call("setsid"), call("prctl", k.PR_SET_NO_NEW_PRIVS, 1)
 _AWAIT_ORDER = call("read", REPORT, s.BUFFER, 1) + s.require(RESULT, 1)
-_FORK_INSIDE = call("clone", k.CLONE_PARENT)
+_MAP_PID = call("mmap", 0, reports.PID_BYTES, k.PROT_READ_WRITE, k.MAP_SHARED, PID, to=PID)
+_MAP_PID += call("madvise", PID, reports.PID_BYTES, k.MADV_DONTFORK)
+_FORK_INSIDE = call("clone", k.SIBLING_FLAGS, 0, PID)
 _FORK_INSIDE += branch(s.require(RESULT, 0), otherwise=s.close(REPORT) + call("exit_group", 0))
-_FORK_INSIDE += _DIE_WITH_SUPERVISOR + s.write(REPORT, reports.packet("born")) + _SETSID
-_READY = s.write(REPORT, reports.packet("ready")) + call("prctl", k.PR_SET_PDEATHSIG, 0)
+_FORK_INSIDE += _DIE_WITH_SUPERVISOR + _SETSID
+_READY = _IS_HEARD + s.note(reports.note("ready")) + call("prctl", k.PR_SET_PDEATHSIG, 0)
 _JOIN_FILE = s.write(FILE, b"0") + s.close(FILE)
 
 
@@ -133,9 +135,8 @@ def _terminal(plan: ContainerPlan | ExecPlan) -> bytes:
     if uid:
         steps.append(call("fchownat", SLAVE, "", s.unsigned(uid), -1, k.AT_EMPTY_PATH))
     steps.append(call("ioctl", MASTER, termios.TIOCSWINSZ, struct.pack("4H", stdio["height"], stdio["width"], 0, 0)))
-    packet = reports.packet("terminal")
     rights = (socket.CMSG_LEN(4), socket.SOL_SOCKET | socket.SCM_RIGHTS << 32, MASTER)  # a struct cmsghdr
-    steps.append(call("sendmsg", REPORT, (0, 0, (packet, len(packet)), 1, rights, socket.CMSG_SPACE(4), 0)))
+    steps.append(call("sendmsg", REPORT, (0, 0, ("t", 1), 1, rights, socket.CMSG_SPACE(4), 0)))
     steps += (s.assign(stream, SLAVE) for stream in (STDIN, STDOUT, STDERR))
     return b"".join(steps)
 
@@ -159,7 +160,8 @@ def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, inside: bool, wa
     early = not inside and process["seccomp_early"]
     late = bool(process["seccomp"]) and not early
     load, rights = _filter(process), _rights(process)
-    steps = [_shed(limits, process["bounding"]), load if early else b"", _AWAIT_ORDER if waits else b""]
+    steps = [b"" if inside else _MAP_PID, _shed(limits, process["bounding"])]
+    steps += load if early else b"", _AWAIT_ORDER if waits else b""
     steps.append(_become(process["cwd"], process["uid"], process["gid"], tuple(process["groups"]), process["umask"]))
     if late and not process["no_new_privileges"]:
         kept = p.TO_FILTER | process["permitted"]
@@ -181,7 +183,7 @@ def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, inside: bool, wa
 def _shed(limits: tuple[tuple[int, int, int], ...], bounding: int) -> bytes:
     """Return the steps that leave the process its streams and its socket, its limits and its bounding set."""
     steps = [call("dup3", stream, number) for number, stream in enumerate((STDIN, STDOUT, STDERR))]
-    steps.append(call("close_range", REPORT_FD + 1, 0xFFFFFFFF))
+    steps += call("close_range", REPORT_FD + 1, 0xFFFFFFFF), call("shutdown", REPORT, socket.SHUT_WR)
     steps += (call("prlimit64", 0, number, (soft, hard)) for number, soft, hard in limits)
     steps += (branch(call("prctl", k.PR_CAPBSET_DROP, each), errno.EINVAL) for each in p.capabilities_in(~bounding))
     return b"".join(steps)

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import fcntl
 import os
-import socket
 import struct
 import termios
 
 from . import child
 from .logs import FILES, SERVERS
 from .logs.files import open_log
+from .report import Report
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from .foreign import Bundle
     from .plans import FilterPlan, GroupPlan, StdioPlan, StreamPlan, UserNamespace
 
-Forked = tuple[int, socket.socket, tuple[int, ...]]
-"""A child: its pid, the socket for its reports, the pids of its helpers. The pid is 0 if it joins a pid namespace: then
-a helper forks it, and it reports its pid."""
+Forked = tuple[int, Report, tuple[int, ...]]
+"""A child: its pid, its report, the pids of its helpers. The pid is 0 if it joins a pid namespace: then
+a helper forks it, and the report has its pid."""
 NO_GROUP: GroupPlan = {
     "made": False, "trees": [], "join": [], "writes": [], "into": "", "oom": "", "device_program": b"",
 }  # fmt: skip
@@ -39,7 +39,7 @@ class Process:
     its server, until a copier has it. spool_fd: entries that its server has not taken yet (logs/spool.py)."""
 
     __slots__ = ("answer", "begun_ns", "builders", "bundle", "exec_id", "fds", "filter", "group", "id", "kills_group",
-                 "log_fd", "master", "pid", "pids", "ready", "releases", "report", "run", "second_way", "shape",
+                 "log_fd", "master", "pid", "pids", "releases", "report", "run", "second_way", "shape",
                  "spool_fd", "started", "traces", "user")  # fmt: skip
 
     def __init__(self, container_id: str, exec_id: str, run: int, shape: StdioPlan) -> None:
@@ -49,9 +49,9 @@ class Process:
         """The start time, by the monotonic clock."""
         self.bundle: Bundle | None = None
         """Set if a foreign runtime runs the process."""
-        self.report: socket.socket | None = None
+        self.report: Report | None = None
         self.answer: tuple[Connection, int] | None = None
-        self.ready = self.started = False
+        self.started = False
         self.master = self.log_fd = self.spool_fd = -1
         self.fds: dict[str, int] = {}
         self.group: GroupPlan = NO_GROUP
