@@ -19,24 +19,26 @@ import select
 import socket
 import sys
 import time
+from functools import partial
 
 from . import kernel, wire
 from .clients import BACKLOG_MAX, Client
 from .logs import open_writer
 from .loop import Loop
+from .pipes import READ_SIZE, Pipes, behind_a_thread
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from typing import NoReturn
 
     from .logs import Writer
     from .plans import StreamPlan
 
 NAMES = {1: "stdout", 2: "stderr"}
-READ_SIZE = 65536
 GRACE_S = 2.0
 """How long the output of an ended process may stay open because a child of it holds it, as in moby."""
+LAST_READS = 64
+"""More than a pipe holds. A child that never stops writing must not keep the loop for itself."""
 HUNG_TERMINAL_S = 0.1
 LOOK_AGAIN_S = 0.001
 """How often the copier checks a client that has not read the response headers, while there is output for it."""
@@ -68,6 +70,8 @@ class Copier:
     def __init__(self, control: socket.socket) -> None:
         self._control = control
         self._loop = Loop()
+        self._pipes = Pipes(self._loop, self._turn_forever)
+        self._held: list[int] = []
         self._streams: dict[tuple[str, str], Stream] = {}
         self._early: dict[tuple[str, str], list[Client]] = {}
         self._clients: dict[int, tuple[Client, tuple[str, str]]] = {}
@@ -78,19 +82,16 @@ class Copier:
 
     def run(self) -> NoReturn:
         kernel.keep_memory(16 << 20)
-        self._watch(self._control.fileno(), select.EPOLLIN, self._on_control)
+        self._loop.watch(self._control.fileno(), self._on_control)
+        self._pipes.run()
+
+    def _turn_forever(self) -> NoReturn:
         while self._supervised or self._streams:
             self._loop.turn(self._patience())
             self._on_time()
         os._exit(0)
 
     # ---- the loop's plumbing
-
-    def _watch(self, fd: int, events: int, handler: Callable[[int], None]) -> None:
-        self._loop.watch(fd, handler, events)
-
-    def _unwatch(self, fd: int) -> None:
-        self._loop.unwatch(fd)
 
     def _tell(self, *message: object) -> None:
         if self._supervised:
@@ -123,7 +124,7 @@ class Copier:
             message = None
         if message is None:
             self._supervised = False
-            self._unwatch(self._control.fileno())
+            self._loop.unwatch(self._control.fileno())
             for ident in list(self._parting):
                 self._say_part([], ident)
             for stream in list(self._streams.values()):
@@ -143,6 +144,8 @@ class Copier:
         if shape["stdin"]:
             stream.stdin = fds.pop(0)
             os.set_blocking(stream.stdin, False)
+            if not stream.tty:
+                stream.stdin = behind_a_thread(stream.stdin)
         log_fd = fds.pop(0) if shape["log_fd"] else -1
         log = {**shape["log"], "spool_fd": fds.pop(0) if shape["spool_fd"] else -1}
         try:
@@ -175,7 +178,7 @@ class Copier:
         else:
             self._early.setdefault(key, []).append(client)
             # Input stays in the socket until there is a process. Only a disconnect is handled.
-            self._watch(client.fileno, 0, lambda events: self._leave(None, client, "gone"))
+            self._loop.watch(client.fileno, lambda events: self._leave(None, client, "gone"), 0)
 
     def _say_exited(self, fds: list[int], container: str, exec_id: str, run: int) -> None:
         stream = self._streams.get((container, exec_id))
@@ -198,6 +201,14 @@ class Copier:
         for client in self._early.pop((container, exec_id), []):
             self._leave(None, client, "aborted")
 
+    def _say_hold(self, fds: list[int]) -> None:
+        self._held += fds
+
+    def _say_release(self, fds: list[int]) -> None:
+        """The supervisor has closed what it sent with `hold`, so these may be the last descriptors of their pipes."""
+        while self._held:
+            self._loop.after(0, object(), partial(self._pipes.close, self._held.pop()))
+
     def _say_part(self, fds: list[int], ident: int) -> None:
         client = self._parting.pop(ident, None)
         if client is not None:
@@ -212,17 +223,17 @@ class Copier:
 
     def _watch_output(self, stream: Stream, fd: int) -> None:
         if not stream.paused:
-            self._watch(fd, select.EPOLLIN, lambda events: self._on_output(stream, fd))
+            self._loop.watch(fd, lambda events: self._on_output(stream, fd))
 
     def _on_output(self, stream: Stream, fd: int) -> None:
         try:
-            data = os.read(fd, READ_SIZE)
+            data = self._pipes.read(fd)
         except BlockingIOError:
             return
         except OSError as error:
             if error.errno == errno.EIO and stream.tty and not stream.exited:
                 # No process has the terminal open now, but a getty may open it again.
-                self._unwatch(fd)
+                self._loop.unwatch(fd)
                 self._hung[fd] = (stream, time.monotonic() + HUNG_TERMINAL_S)
                 return
             data = b""
@@ -256,7 +267,7 @@ class Copier:
         if not stream.paused:
             stream.paused = True
             for fd in stream.outputs:
-                self._unwatch(fd)
+                self._loop.unwatch(fd)
 
     def _resume(self, stream: Stream) -> None:
         """Read the process again, unless too much still waits for a client or the log."""
@@ -270,26 +281,22 @@ class Copier:
 
     def _drain_and_close(self, stream: Stream) -> None:
         """The process has ended and its grace period is over: read what is available and close the output."""
-        stream.deadline = 0.0
-        if stream.paused:
-            stream.deadline = time.monotonic() + GRACE_S  # a slow client delays the end, because nothing is dropped
-            return
+        stream.deadline = time.monotonic() + GRACE_S  # a slow client delays the end, because nothing is dropped
         for fd in list(stream.outputs):
-            while not stream.paused:
+            for _ in range(LAST_READS):
                 try:
-                    data = os.read(fd, READ_SIZE)
+                    data = b"" if stream.paused else self._pipes.read(fd)
                 except OSError:
                     break
                 if not data:
                     break
                 self._distribute(stream, fd, data)
             if stream.paused:
-                stream.deadline = time.monotonic() + GRACE_S
                 return
             self._end_output(stream, fd)
 
     def _end_output(self, stream: Stream, fd: int) -> None:
-        self._unwatch(fd)
+        self._loop.unwatch(fd)
         number = stream.outputs.pop(fd)
         if stream.log is not None:
             stream.log.finish(NAMES[number], time.time_ns())
@@ -340,8 +347,8 @@ class Copier:
     # ---- clients and input
 
     def _watch_client(self, stream: Stream, client: Client) -> None:
-        self._unwatch(client.fileno)
-        self._watch(client.fileno, 0, lambda events: self._on_client(stream, client, events))
+        self._loop.unwatch(client.fileno)
+        self._loop.watch(client.fileno, lambda events: self._on_client(stream, client, events), 0)
         self._set_client_events(stream, client)
 
     def _set_client_events(self, stream: Stream, client: Client) -> None:
@@ -423,14 +430,14 @@ class Copier:
                 del client.to_process[:written]
         if stream.stdin_waits:
             stream.stdin_waits = False
-            self._unwatch(stream.stdin)
+            self._loop.unwatch(stream.stdin)
         if stream.stdin_closing:
             self._close_stdin(stream)
 
     def _await_stdin(self, stream: Stream) -> None:
         if not stream.stdin_waits:
             stream.stdin_waits = True
-            self._watch(stream.stdin, select.EPOLLOUT, lambda events: self._on_stdin_room(stream))
+            self._loop.watch(stream.stdin, lambda events: self._on_stdin_room(stream), select.EPOLLOUT)
 
     def _on_stdin_room(self, stream: Stream) -> None:
         self._flush_input(stream)
@@ -439,7 +446,7 @@ class Copier:
 
     def _close_stdin(self, stream: Stream) -> None:
         if stream.stdin >= 0:
-            self._unwatch(stream.stdin)
+            self._loop.unwatch(stream.stdin)
             os.close(stream.stdin)
             stream.stdin, stream.stdin_waits = -1, False
             for client in stream.clients:
@@ -449,7 +456,7 @@ class Copier:
     def _leave(self, stream: Stream | None, client: Client, reason: str) -> None:
         if self._clients.pop(client.ident, None) is None:
             return
-        self._unwatch(client.fileno)
+        self._loop.unwatch(client.fileno)
         self._loop.forget(client)
         had_stdin = client.stdin
         if stream is not None:
@@ -479,17 +486,17 @@ class Copier:
             if other is not client:
                 other.to_process[:0] = client.to_process
                 return
-        Orphan(self, stream, bytes(client.to_process))
+        Orphan(self._loop, stream, bytes(client.to_process))
 
 
 class Orphan:
     """The remaining input of a disconnected client. It is written when the process reads again; then the process's
     stdin may be closed."""
 
-    def __init__(self, copier: Copier, stream: Stream, data: bytes) -> None:
-        self._copier, self._stream, self._data = copier, stream, data
+    def __init__(self, loop: Loop, stream: Stream, data: bytes) -> None:
+        self._loop, self._stream, self._data = loop, stream, data
         self._fd = os.dup(stream.stdin)
-        copier._watch(self._fd, select.EPOLLOUT, self._on_room)
+        loop.watch(self._fd, self._on_room, select.EPOLLOUT)
 
     def _on_room(self, events: int) -> None:
         try:
@@ -499,5 +506,5 @@ class Orphan:
         except OSError:
             self._data = b""
         if not self._data or self._stream.over:
-            self._copier._unwatch(self._fd)
+            self._loop.unwatch(self._fd)
             os.close(self._fd)

@@ -89,6 +89,12 @@ class CopierLink:
     def exited(self, process: Process) -> None:
         self._say(("exited", process.id, process.exec_id, process.run))
 
+    def close_pipes(self, fds: tuple[int, ...]) -> None:
+        """Let the copier make the last close of pipes that a container has seen, because that can block (pipes.py)."""
+        if fds:
+            self._say(("hold",), fds)
+            self._say(("release",))
+
     def abort(self, container: str, exec_id: str) -> None:
         """There will be no output: disconnect the clients that attached before the start."""
         self._say(("abort", container, exec_id))
@@ -174,16 +180,17 @@ class CopierLink:
     def _heard_stdin_closed(self, container: str, exec_id: str, run: int) -> None:
         process = self._undrained.get((container, exec_id, run))
         if process is not None:
-            process.stdin_closed()
+            self.close_pipes(process.take_stdin())
 
     def _heard_drained(self, container: str, exec_id: str, run: int) -> None:
         key = (container, exec_id, run)
         process = self._undrained.pop(key, None)
-        if process is not None:
-            process.close()
         for entry in [entry for entry in self._drain_waits if entry[0] == key]:
             self._drain_waits.remove(entry)
             self._engines.answer(entry[1], entry[2], True, None)
+        if process is not None:
+            self.close_pipes(process.take_pipes())
+            process.close()
 
 
 def _become_copier(control: socket.socket) -> NoReturn:

@@ -6,6 +6,7 @@ containers must not end.
 
 from __future__ import annotations
 
+import os
 import select
 import sys
 import time
@@ -43,6 +44,15 @@ class Loop:
         watched = self._watched.pop(fd, None)
         if watched is not None and not watched.resting:
             self._epoll.unregister(fd)
+
+    def replace(self, fd: int, other: int) -> None:
+        """Give the file of `other` the number `fd`, with its handler if it has one."""
+        watched = self._watched.get(fd)
+        self.unwatch(fd)
+        os.dup2(other, fd, inheritable=False)
+        os.close(other)
+        if watched is not None:
+            self.watch(fd, watched.handler, watched.events)
 
     def want(self, fd: int, events: int) -> None:
         watched = self._watched.get(fd)

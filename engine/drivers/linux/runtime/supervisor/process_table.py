@@ -142,6 +142,7 @@ class ProcessTable:
         left = {pid for pid in process.builders if pid in self.helpers}
         left |= {process.pid} if process.pid and not reaped else set()
         self._remove(process)
+        self._copier.close_pipes(process.take_pipes())
         process.pid, process.builders, process.second_way = 0, (), None
         self.enter(process)
 
@@ -190,6 +191,7 @@ class ProcessTable:
         if not reaped and process.pid:
             self._end(process.pid)
         self._remove(process)
+        self._copier.close_pipes(process.take_pipes())
         process.close()
         self._copier.abort(process.id, process.exec_id)
         if process.bundle is not None and not process.exec_id:

@@ -174,12 +174,16 @@ class Process:
         }
         return what, tuple(fds)
 
-    def stdin_closed(self) -> None:
-        """The copier has closed its end of stdin. Close the duplicate too, or the process never sees the end of its
-        input."""
-        if "stdin" in self.fds:
-            os.close(self.fds.pop("stdin"))
-            self.shape = {**self.shape, "open_stdin": False}
+    def take_stdin(self) -> tuple[int, ...]:
+        """The copier has closed its end of stdin. Return the duplicate to close, or the process never sees the end of
+        its input."""
+        self.shape = {**self.shape, "open_stdin": False}
+        return (self.fds.pop("stdin"),) if "stdin" in self.fds else ()
+
+    def take_pipes(self) -> tuple[int, ...]:
+        """Return its pipes, for the caller to close."""
+        fds, self.fds = self.fds, {}
+        return tuple(fds.values())
 
     def resize(self, height: int, width: int) -> None:
         if self.master >= 0:
