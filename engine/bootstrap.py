@@ -53,9 +53,10 @@ from engine.drivers.linux.runtime.users import LinuxIdentities
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.driver_choice import OVERLAY, storage_driver
 from engine.drivers.linux.storage.folders import LinuxContainerFolders
+from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
-from engine.drivers.linux.volume.local import LocalVolumes
+from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.drivers.linux.volume.table import VOLUME_DRIVERS
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.drivers import Drivers
@@ -236,7 +237,8 @@ def _drivers(
     registry = LateRegistry(_registry_policy(config))
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver)
     networking = _networking(config, id_map, read_only=read_only)
-    volumes = LocalVolumes(storage.places, storage.workers, id_map)
+    plugins, engine_id = HostPlugins(config.plugin_dirs), roots.engine_id(config.data_root, SystemEntropy())
+    volumes = PluggedVolumes(storage.places, storage.workers, id_map, plugins, engine_id)
 
     async def begin(nursery: trio.Nursery) -> None:
         await nursery.start(runtime.run)
@@ -269,7 +271,8 @@ def _drivers(
         inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
         process_table=ProcessTable(),
         registry=registry,
-        plugins=HostPlugins(config.plugin_dirs),
+        plugins=plugins,
+        plugin_files=LinuxPluginFiles(storage.places, storage.workers, config.exec_root),
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
         begin=begin,

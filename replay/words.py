@@ -9,7 +9,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import content, daemon, drift, image, names, network, ports, segment, transfer, volume
+from engine.aggregates import content, daemon, drift, image, names, network, plugin, ports, segment, transfer, volume
 from engine.aggregates import exec as x
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
@@ -168,6 +168,10 @@ def _of_engine(event: Event) -> str:
             return f"version {event.version} started{crashed}{upgraded}{down}{booted}"
         case RequestRefused(refusal=refusal):
             return f"{attempt(refusal)}: {reason(refusal)}"
+        case plugin.PluginInstalled(name=name, release=release):
+            return f"{name} installed from {release.reference or 'an archive'}"
+        case plugin.PluginEvent(name=name):
+            return f"{name} {event.NAME.partition('.')[2]}"
         case daemon.DaemonStopped():
             return "stopped"
         case daemon.DaemonRecovered():

@@ -96,6 +96,8 @@ def deb(scratch: Path, output: Path, python: str, version: str) -> None:
     """Write the wheel, and a package for the releases that have this version of Python."""
     tree, wheel = scratch / "tree", build_wheel(scratch)
     _lay_out(tree / "usr", "/usr", python, wheel)
+    if interpreter := shutil.which(f"python{python}"):  # otherwise the installation compiles, which delays an upgrade
+        subprocess.run([interpreter, "-m", "compileall", "-q", "-s", tree, "-p", "/", tree / "usr" / HOME], check=True)
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
     for source in (ROOT / "deploy/debian").iterdir():

@@ -21,6 +21,7 @@ from engine.aggregates import (
     names,
     network,
     node,
+    plugin,
     ports,
     prune,
     refusal,
@@ -48,6 +49,7 @@ MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
 NETWORK = network.DECIDER
 NODE = node.DECIDER
+PLUGIN = plugin.DECIDER
 PORTS = ports.DECIDER
 PRUNE = prune.DECIDER
 REFUSAL = refusal.DECIDER
@@ -69,6 +71,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     MEMBERSHIP,
     NAME,
     NETWORK,
+    PLUGIN,
     PORTS,
     PRUNE,
     REFUSAL,

@@ -20,6 +20,7 @@ from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.aggregates.exec import ExecState
 from engine.aggregates.image import ImageState
 from engine.aggregates.node import NodeState
+from engine.aggregates.plugin import PluginState
 from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.aggregates.values.commit import CommitRequest
 from engine.aggregates.values.drift import Outcome
@@ -27,6 +28,7 @@ from engine.aggregates.values.health import HealthResult
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.manifest import ImageConfig
 from engine.aggregates.values.platform import Platform
+from engine.aggregates.values.plugins import PluginConfig, Privilege
 from engine.aggregates.values.reference import Reference
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.api.operations.disk_usage import Sizes
@@ -35,6 +37,7 @@ from engine.clock import Clock
 from engine.config.daemon import DaemonConfig
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import Host
+from engine.drivers.ports.registry import Credentials
 from engine.entropy import Entropy
 from engine.eventlog.archive.store import Archive
 from engine.eventlog.vault import Vault
@@ -42,6 +45,7 @@ from engine.http2.connection import ByteStream, Stream
 from engine.planning.build_requests import ArchiveBuild
 from engine.planning.cache_policy import Prune, Record
 from engine.planning.image_requests import ImportRequest, LoadRequest, PullRequest, PushRequest
+from engine.planning.plugin_requests import PluginPull
 from engine.planning.swarm import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
 from engine.planning.transactions import EphemeralRange
 from engine.projections.cluster import ClusterViews
@@ -201,6 +205,32 @@ class BuildService(Protocol):
         ...
 
 
+class ManagedPlugins(Protocol):
+    """The verbs of `docker plugin` (engine/reactors/plugins/service.py). word: a name or an id."""
+
+    def all(self) -> Sequence[PluginState]: ...
+
+    def find(self, word: str) -> PluginState: ...
+
+    def configured(self, state: PluginState) -> PluginConfig: ...
+
+    async def privileges(self, request: PluginPull) -> Sequence[Privilege]: ...
+
+    async def pull(self, request: PluginPull, emit: EmitMessage, cause: Cause) -> None: ...
+
+    async def create(self, name: str, archive: AsyncIterator[bytes], cause: Cause) -> None: ...
+
+    async def push(self, word: str, credentials: Credentials | None, emit: EmitMessage) -> None: ...
+
+    async def set(self, word: str, assignments: Sequence[str], cause: Cause) -> None: ...
+
+    async def enable(self, word: str, listen_s: float, cause: Cause) -> None: ...
+
+    async def disable(self, word: str, cause: Cause, *, force: bool) -> None: ...
+
+    async def remove(self, word: str, cause: Cause, *, force: bool) -> None: ...
+
+
 class Drift(Protocol):
     """The differences between the log and the machine (docs/design/drift.md)."""
 
@@ -322,6 +352,8 @@ class ApiContext:
     builds: Builder | None = None
     """None in a read-only engine."""
     swarm: Swarm | None = None
+    """None in a read-only engine."""
+    plugins: ManagedPlugins | None = None
     """None in a read-only engine."""
     drift: Drift | None = None
     """Compares the log with the machine. May be None in tests."""

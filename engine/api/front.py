@@ -30,6 +30,7 @@ from engine.api.routes import (
     images,
     networks,
     nodes,
+    plugins,
     registry,
     secrets,
     services,
@@ -42,7 +43,7 @@ from engine.config.daemon import DaemonConfig
 OBJECTS = (
     system, events, containers, container_views, container_update, container_streams, attach, container_logs,
     container_files, execs, commit, images, image_transfers, networks, registry, volumes, disk_usage, build, grpc,
-    diagnosis, drift, swarm, nodes, secrets, services,
+    diagnosis, plugins, drift, swarm, nodes, secrets, services,
 )  # fmt: skip
 """Each module has a `blueprint(context)`."""
 READS = (container_views, images, image_transfers, networks, volumes)

@@ -17,7 +17,7 @@ from typing import Annotated
 
 import msgspec
 
-from engine.aggregates.container.log_options import check_log_options
+from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.decider import Rejected
 from engine.aggregates.values import go_values
 from engine.aggregates.values.config import LogConfig, Ulimit
@@ -214,7 +214,8 @@ def validate(config: DaemonConfig) -> DaemonConfig:
             raise ConfigError(f"{address} is not an ip address")
     _validate_networks(config)
     try:
-        check_log_options(LogConfig(type=config.log_driver, config=config.log_opts))
+        if config.log_driver in DRIVERS:  # the start looks for a plugin with any other name
+            check_log_options(LogConfig(type=config.log_driver, config=config.log_opts))
     except Rejected as error:
         raise ConfigError(f"failed to set log opts: {error.message}") from error
     return config

@@ -157,12 +157,14 @@ class Engine:
     async def examine(self) -> tuple[Outcome, ...]:
         """Compare the log of a stopped engine with the machine. Changes nothing."""
         async with self._opened():
+            await self._reactors.plugins.recover()
             return await self._reactors.drift.look()
 
     async def recover(self) -> tuple[Outcome, ...]:
         """Execute the first half of a start: repair the differences, and return them with their outcomes. Nothing is
         started or served."""
         async with self._opened():
+            await self._reactors.plugins.recover()
             return await self._reactors.reconcile.run()
 
     @asynccontextmanager
@@ -217,6 +219,7 @@ class Engine:
         """Stop all containers with the engine, and unmount their volumes."""
         await stop_containers(self.reactor_context, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s)
         await self._reactors.mounts.release_all()
+        await self._reactors.plugins.stop_all()
 
     async def teardown(self) -> None:
         """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""
@@ -276,6 +279,7 @@ class Engine:
             init_path=self._host_profile.traits.init_path,
             builds=None if self.damage else reactors.builds,
             swarm=None if self.damage else reactors.swarm,
+            plugins=None if self.damage else reactors.plugins,
             drift=reactors.drift,
             mounts=reactors.mounts,
             commit_failure=lambda: reactor_context.application.commits.failure,

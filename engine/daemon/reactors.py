@@ -15,6 +15,7 @@ import trio
 from engine.aggregates.values.cluster import NodeDescription
 from engine.config.daemon import DaemonConfig
 from engine.drivers.ports.drift import Inspector
+from engine.drivers.ports.runtime import Exit
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.standby import Builder
 from engine.reactors.cluster.service import SwarmService
@@ -23,6 +24,7 @@ from engine.reactors.containers.service import ContainerService
 from engine.reactors.containers.volume_mounts import VolumeMounts
 from engine.reactors.images.service import Images
 from engine.reactors.networks.service import NetworkService
+from engine.reactors.plugins.service import PluginService
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
@@ -48,21 +50,31 @@ class Reactors:
         self.images = Images(context)
         self.builds = Builder(context, self.images)
         network = ContainerNetwork(context)
-        steps = self.builds.processes
-        self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), lambda: steps.running)
+        self.plugins = PluginService(context, self.images.host_platform)
+        self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)
         self.networks = NetworkService(context, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
-        self.containers = ContainerService(context, network, self.mounts, steps.ended)
+        self.containers = ContainerService(context, network, self.mounts, self._other_ended)
         self.swarm = SwarmService(context, Path(context.config.data_root), context.ports.networks, describe_node)
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,
             self.networks,
+            self.plugins,
             self.volumes,
             self.containers,
             self.swarm,
         )
+
+    def _other_processes(self) -> tuple[str, ...]:
+        """Return the ids of processes that belong to no container."""
+        return (*self.builds.processes.running, *self.plugins.running)
+
+    def _other_ended(self, exited: Exit) -> bool:
+        """Return whether the exit's owner removes its remains itself."""
+        self.plugins.ended(exited)
+        return self.builds.processes.ended(exited)
 
     def _inspectors(self) -> tuple[Inspector, ...]:
         """Return the inspectors in the order of repairs: processes are ended before the objects that they hold are
@@ -77,6 +89,7 @@ class Reactors:
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Recover, and then start the packages one after the other. Raises ConfigError, Rejected or PortError."""
+        await self.plugins.recover()
         await self.reconcile.run()
         await self.images.recover()
         await self.builds.recover()
@@ -87,4 +100,5 @@ class Reactors:
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration."""
         self.images.configure(config)
+        self.plugins.configure(config)
         self.containers.configure(config)

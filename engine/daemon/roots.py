@@ -29,6 +29,7 @@ FOLDER_MODES = {
     "content": 0o710,
     "grounds": 0o710,
     "layers": 0o710,
+    "plugins": 0o700,
     "rootfs": 0o710,
     "supervisor": 0o700,
     "tmp": 0o710,

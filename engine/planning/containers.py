@@ -34,7 +34,7 @@ from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeNam
 from engine.aggregates.values.links import Link, parse_link
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.ports import port_requests
-from engine.aggregates.values.volume_drivers import DOCKERS, VolumeDriver
+from engine.aggregates.values.volume_drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
 from engine.planning.volumes import check_driver, mount_options
@@ -191,7 +191,10 @@ class NewContainers:
             return replace(point, image_id=image.image_id, layers=image.chain)
         if point.type != "volume":
             return point
-        if self._views.volumes.get(VolumeName(point.name)) is None:
+        existing = self._views.volumes.get(VolumeName(point.name))
+        if existing is not None and point.driver in (LOCAL.name, existing.driver.removesuffix(":latest")):
+            point = replace(point, driver=existing.driver)  # `-v name:/path` means the volume of any driver
+        if existing is None:
             drivers, quotas = self._facts.volume_drivers, self._facts.volume_quotas
             check_driver(point.name, point.driver, point.volume_options or {}, drivers, quotas=quotas)
         return replace(point, source=f"{self._daemon.data_root}/volumes/{point.name}/_data")

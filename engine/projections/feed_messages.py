@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import daemon, drift, image, membership, network, prune, transfer, volume
+from engine.aggregates import daemon, drift, image, membership, network, plugin, prune, transfer, volume
 from engine.aggregates import exec as exec_
 from engine.aggregates.container import events as container
 from engine.aggregates.decider import Event, Recorded, Rejected
@@ -25,7 +25,7 @@ MESSAGES_PER_EVENT_MAX = 1024
 """A cursor is position x MESSAGES_PER_EVENT_MAX + index within the event."""
 
 TOLD_KINDS = frozenset(
-    {"container", "daemon", "drift", "exec", "image", "membership", "network", "prune", "transfer", "volume"}
+    {"container", "daemon", "drift", "exec", "image", "membership", "network", "plugin", "prune", "transfer", "volume"}
 )
 """Aggregates whose events can become messages."""
 
@@ -296,6 +296,12 @@ class Narrator:
         described = {**attributes, "subject": event.difference.subject, "owner": event.difference.owner, "error": error}
         return [("daemon", "drift", "", described)]
 
+    def _plugin(self, key: str, recorded: Recorded) -> list[Draft]:
+        event = recorded.event
+        assert isinstance(event, plugin.PluginEvent), "all events of plugins have the name"
+        pulled = isinstance(event, plugin.PluginInstalled) and event.release.reference
+        return [("plugin", "pull" if pulled else _PLUGIN_ACTIONS[type(event)], key, {"name": event.name})]
+
     def _prune(self, key: str, recorded: Recorded) -> list[Draft]:
         assert isinstance(recorded.event, prune.Pruned), "prunes have one event"
         return [(key, "prune", "", {"reclaimed": str(recorded.event.reclaimed_bytes)})]
@@ -304,6 +310,12 @@ class Narrator:
 Draft = tuple[str, str, str, Mapping[str, str]]
 """Type, action, actor's id, attributes."""
 
+_PLUGIN_ACTIONS: Mapping[type[Event], str] = {
+    plugin.PluginInstalled: "create",
+    plugin.PluginEnabled: "enable",
+    plugin.PluginDisabled: "disable",
+    plugin.PluginRemoved: "remove",
+}
 _PLAIN_ACTIONS: Mapping[type[Event], str] = {
     container.ContainerPaused: "pause",
     container.ContainerUnpaused: "unpause",
@@ -351,6 +363,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     membership.ClusterChanged: Narrator._cluster,
     drift.DriftMended: Narrator._drift,
     drift.DriftLeft: Narrator._drift,
+    **dict.fromkeys(_PLUGIN_ACTIONS, Narrator._plugin),
     prune.Pruned: Narrator._prune,
 }
 """The events that make messages, or change the contents of later messages."""

@@ -11,8 +11,10 @@ from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.events import ContainerExited, ContainerStartFailed
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume_drivers import PLUGIN
 from engine.aggregates.volume import ReportVolumeRemoved, ReportVolumeRemoveFailed, VolumeState, VolumeStatus
 from engine.bulkhead import run_forever
+from engine.drivers.ports import plugins
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext, follow_log, follow_states
 from engine.reactors.containers.volume_mounts import VolumeMounts
@@ -70,9 +72,24 @@ class VolumeReactor:
         name = VolumeName(state.name)
         try:
             await self._volumes.unmount(name, state.local_options)
+            if PLUGIN in state.local_options:
+                await self._remove_in_plugin(state)
             await self._volumes.remove(name)
         except PortError as error:
             failed = ReportVolumeRemoveFailed(name=name, error=error.message)
             await self._context.report(NAME, correlation, failed)
             return
         await self._context.report(NAME, correlation, ReportVolumeRemoved(name=name))
+
+    async def _remove_in_plugin(self, state: VolumeState) -> None:
+        """Raises PortError, unless the plugin's list shows that an earlier attempt or another host has removed it."""
+        port = self._context.ports.plugins
+        await port.find(state.driver, plugins.VOLUME)
+        try:
+            await port.call(state.driver, "VolumeDriver.Remove", {"Name": state.name}, plugins.Answer)
+        except PortError as error:
+            if error.retriable:
+                raise
+            listed = await port.call(state.driver, "VolumeDriver.List", {}, plugins.VolumeAnswer)
+            if any(each.name == state.name for each in listed.volumes):
+                raise

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import build, config, image, membership, network, node, secret, transfer, volume
+from engine.aggregates import build, config, image, membership, network, node, plugin, secret, transfer, volume
 from engine.aggregates import exec as exec_
 from engine.aggregates.container import lifecycle as container
 from engine.aggregates.decider import Event
@@ -111,6 +111,12 @@ OTHERS = (
         transitions=transfer.TRANSITIONS,
         begin=transfer.TransferStatus.ABSENT,
         ends=frozenset({transfer.TransferStatus.DONE, transfer.TransferStatus.FAILED}),
+    ),
+    Lifecycle(
+        name="plugin",
+        transitions=plugin.TRANSITIONS,
+        begin=plugin.PluginStatus.ABSENT,
+        ends=frozenset({plugin.PluginStatus.REMOVED}),
     ),
     Lifecycle(
         name="volume",

@@ -23,6 +23,7 @@ from engine.api.routes import absent, events, system
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
 from engine.drivers.linux.host import LinuxHost
+from engine.drivers.plugins.catalog import HostPlugins
 from engine.entropy import SystemEntropy
 from engine.projections.containers import Containers
 from engine.projections.events_feed import EventsFeed
@@ -51,7 +52,7 @@ def context(**changes: Any) -> ApiContext:
         "entropy": SystemEntropy(),
         "host": LinuxHost(),
         "facts": RuleFacts(cpus=frozenset({0})),
-        "ports": SimpleNamespace(networks=SimpleNamespace(drivers=DOCKERS)),
+        "ports": SimpleNamespace(networks=SimpleNamespace(drivers=DOCKERS), plugins=HostPlugins(())),
         "engine_id": "b3c1f3a2-0000-4000-8000-000000000000",
     }
     return ApiContext(**{**fields, **changes})

@@ -71,10 +71,12 @@ async def test_unknown_paths_and_methods_are_page_not_found() -> None:
 
 async def test_what_is_missing_says_501_and_its_name() -> None:
     async with served() as engine:
-        status, _, body = await engine.ask("GET", "/v1.53/plugins")
+        status, _, body = await engine.ask("GET", "/v1.53/containers/a/checkpoints")
         assert status == 501
-        assert "managed plugins" in json.loads(body)["message"]
-        status, _, _ = await engine.ask("POST", "/plugins/pull", headers={"Upgrade": "h2c", "Connection": "Upgrade"})
+        assert "experimental feature" in json.loads(body)["message"]
+        status, _, _ = await engine.ask(
+            "POST", "/containers/a/checkpoints", headers={"Upgrade": "h2c", "Connection": "Upgrade"}
+        )
         assert status == 501
 
 

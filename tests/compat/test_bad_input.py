@@ -296,7 +296,6 @@ def test_an_unknown_path_and_a_version_from_the_future(engine: Engine) -> None:
 def test_what_is_not_there_says_so(engine: Engine) -> None:
     """Unsupported features return 501 with a message, never a silent success."""
     for method, path, words in (
-        ("GET", "/plugins", "not implemented"),
         ("POST", "/containers/ok/checkpoints", "This experimental feature is disabled by default"),
     ):
         status, body = engine.request(method, path)

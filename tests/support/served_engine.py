@@ -27,6 +27,7 @@ from engine.api.routes import disk_usage, image_transfers, images, networks, reg
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
 from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.network import NetworkInventory, NetworkSpec
 from engine.drivers.ports.registry import Credentials, RemoteManifest, SearchResult
 from engine.entropy import SystemEntropy
@@ -317,6 +318,7 @@ async def running_engine(
     ports = types.SimpleNamespace(
         registry=registry_port or MemoryRegistry(),
         networks=RememberedNetworks(),
+        plugins=HostPlugins(()),
         volumes=DirectoryVolumes(data_root / "volumes"),
         rootfs=storage.rootfs,
         layers=storage.layers,

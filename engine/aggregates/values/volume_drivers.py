@@ -17,6 +17,8 @@ from engine.aggregates.values import go_values
 Options = Mapping[str, str]
 
 LOCAL_OPTIONS = frozenset({"type", "o", "device", "size"})
+PLUGIN = "plugin"
+"""The only option of a translation that a plugin mounts: its name."""
 
 
 class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,6 +30,11 @@ class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):
     check: Callable[[Options, bool], None]
     local_options: Callable[[Options], Options] | None = None
     pruned: bool = False
+
+
+def of_plugin(name: str) -> VolumeDriver:
+    """The plugin checks the options itself."""
+    return VolumeDriver(name=name, check=lambda _options, _quotas: None, local_options=lambda _options: {PLUGIN: name})
 
 
 def _check_local(options: Options, quotas: bool) -> None:

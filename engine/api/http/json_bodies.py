@@ -8,6 +8,7 @@ Struct, and converted. Error messages are moby's (daemon/server/httputils/httput
 from __future__ import annotations
 
 import re
+import typing
 from typing import Any, TypeVar
 
 import msgspec
@@ -24,6 +25,7 @@ DEPTH_MAX = 64
 """The maximum nesting. No body of the API needs more than ten levels; Go allows 10,000, but our decoders fail
 earlier."""
 TOO_DEEP = "invalid JSON: exceeded max depth"
+_LOOKING_FOR = {"object keys must be strings": "object key string", "invalid character": "value"}
 _AT_ONCE_BYTES_MAX = 64 << 10
 """A thread decodes longer bodies: one of a million values takes a second."""
 _decoding = trio.CapacityLimiter(1)
@@ -57,14 +59,24 @@ def decode_json(body: bytes, wanted: type[T]) -> T:
     except msgspec.DecodeError as error:
         if "trailing characters" in str(error):
             raise Rejected(Reason.INVALID, "unexpected content after JSON") from error
-        raise Rejected(Reason.INVALID, f"invalid JSON: {error}") from error
+        raise Rejected(Reason.INVALID, f"invalid JSON: {_in_gos_words(str(error), body)}") from error
     _check_bounds(plain, DEPTH_MAX)
+    nothing: object = [] if typing.get_origin(wanted) is list else {}
     if b"\\u0000" in body:
         _check_texts(plain)
     try:
-        return msgspec.convert({} if plain is None else fold(plain, wanted), wanted)
+        return msgspec.convert(nothing if plain is None else fold(plain, wanted), wanted)
     except msgspec.ValidationError as error:
         raise Rejected(Reason.INVALID, f"invalid JSON: {error}") from error
+
+
+def _in_gos_words(message: str, body: bytes) -> str:
+    """Translate the most common errors of syntax, which name a position."""
+    found = re.fullmatch(r"JSON is malformed: (.*) \(byte (\d+)\)", message)
+    if found is None or found[1] not in _LOOKING_FOR:
+        return message
+    character = body[int(found[2]) :][:1].decode(errors="replace")
+    return f"invalid character {character!r} looking for beginning of {_LOOKING_FOR[found[1]]}"
 
 
 def _check_bounds(value: Any, depth: int) -> None:

@@ -6,6 +6,7 @@ Owns the order of these steps. planning/containers.py makes the plan without I/O
 from __future__ import annotations
 
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -26,12 +27,13 @@ from engine.aggregates.values.platform import fallbacks
 from engine.aggregates.values.platform import parse as parse_platform
 from engine.api.context import ApiContext
 from engine.api.creation_networks import networks_as_meant
-from engine.api.operations import create_versions
+from engine.api.operations import create_versions, plugin_drivers
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
 from engine.errors import PortError
 from engine.planning import random_names, transactions
 from engine.planning.containers import NewContainers, Plan, Request, checked_name, volumes_of
+from engine.planning.volumes import mount_options
 from engine.printable import is_secret
 
 PLATFORM_SINCE = (1, 41)
@@ -55,6 +57,7 @@ class Creation:
     def __init__(self, context: ApiContext, body: CreateBody, api_version: tuple[int, int], refusals: Refusals) -> None:
         self._refusals = refusals
         self._context = context
+        self._facts = context.facts
         self._body = body
         self._api_version = api_version
         self._warnings: list[str] = []
@@ -76,10 +79,11 @@ class Creation:
         if name:
             name = checked_name(name)
         request = self._request()
+        self._facts = await plugin_drivers.facts_for_container(context, request.host, cause)
         planning = NewContainers(
             context.views,
             context.config,
-            context.facts,
+            self._facts,
             hostname=socket.gethostname(),
             new_name=context.entropy.hex_id,
         )
@@ -122,10 +126,14 @@ class Creation:
             return False
         ports, name = self._context.ports, VolumeName(point.name)
         volume = self._context.views.volumes.get(name)
-        options = volume.local_options if volume is not None else point.volume_options or {}
+        options = volume.local_options if volume is not None else self._new_options(point)
         lowers = ports.rootfs.lowers(command.layers)
         found: bool = ports.volumes.may_fill(name, options, lowers, point.destination, subpath=point.subpath)
         return found
+
+    def _new_options(self, point: MountPoint) -> Mapping[str, str]:
+        given = point.volume_options or {}
+        return mount_options(point.driver, given, self._facts.volume_drivers) or given
 
     async def _volumes_ready(self, command: CreateContainer) -> None:
         """Wait until the volumes exist and are filled from the image, before the client gets its response. Raises
@@ -173,6 +181,9 @@ class Creation:
     async def _append(self, command: CreateContainer, cause: Cause) -> None:
         """Append the container with its name and volumes as one transaction. If a generated name is taken, try another
         one."""
+        volumes = volumes_of(command, self._facts.volume_drivers)
+        for volume in volumes:
+            await plugin_drivers.create(self._context, volume)
         attempts = 1 if command.name else random_names.ATTEMPTS
         for attempt in range(attempts + 1):
             name = command.name
@@ -181,9 +192,7 @@ class Creation:
                 name = short(command.container_id) if last else random_names.generate(self._context.entropy.below)
             try:
                 named = replace(command, name=name)
-                await self._context.application.execute(
-                    *volumes_of(command, self._context.facts.volume_drivers), *transactions.create(named), cause=cause
-                )
+                await self._context.application.execute(*volumes, *transactions.create(named), cause=cause)
             except Rejected as rejected:
                 if command.name or attempt == attempts or not rejected.message.startswith("Conflict. The container"):
                     raise

@@ -1,7 +1,6 @@
 """The parts of Docker's API that this engine lacks: 501 with the name of the missing part, never a silent success.
 
-When one of these is implemented, its row is removed; a test checks that no route is in both places. The words `not
-supported` are necessary: `docker inspect` tries plugins last, and reports "no such object" if it reads them.
+When one of these is implemented, its row is removed; a test checks that no route is in both places.
 """
 
 from __future__ import annotations
@@ -21,8 +20,6 @@ EXPERIMENTAL = (
 """Docker's message for checkpoints, which it supports only in experimental mode. This engine has no such mode."""
 
 ABSENT: tuple[tuple[str, str], ...] = (
-    ("/plugins", "managed plugins"),
-    ("/plugins/<path:rest>", "managed plugins"),
     ("/containers/<path:rest>/checkpoints", EXPERIMENTAL),
     ("/containers/<path:rest>/checkpoints/<checkpoint>", EXPERIMENTAL),
 )

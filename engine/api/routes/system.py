@@ -19,6 +19,7 @@ from engine.api.http.request import current_request
 from engine.api.http.responses import json_body, json_response
 from engine.api.shapes import swarm as swarm_shapes
 from engine.api.shapes import system as shapes
+from engine.drivers.ports.plugins import LOG, VOLUME
 from engine.planning.swarm import SwarmStatus
 
 NO_CACHE = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
@@ -61,8 +62,8 @@ def blueprint(context: ApiContext) -> Blueprint:
             file_system=context.host.file_system(context.config.data_root),
             tasks=trio.lowlevel.current_statistics().tasks_living,
             listeners=context.views.events.listeners,
-            log_drivers=tuple(sorted(context.facts.log_drivers)),
-            volume_drivers=tuple(sorted(context.facts.volume_drivers)),
+            log_drivers=tuple(sorted({*context.facts.log_drivers, *context.ports.plugins.active(LOG)})),
+            volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.ports.plugins.active(VOLUME)})),
             network_drivers=tuple(sorted(context.ports.networks.drivers)),
             init_path=context.init_path,
             damage=tuple(context.damage()),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 
 import trio
@@ -10,14 +11,15 @@ from quart import Blueprint, Response
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume_drivers import LOCAL
-from engine.aggregates.volume import CreateVolume, RemoveVolume, VolumeState, VolumeStatus
+from engine.aggregates.values.volume_drivers import LOCAL, PLUGIN
+from engine.aggregates.volume import CreateVolume, RemoveVolume, ReportVolumeRemoved, VolumeState, VolumeStatus
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.app import not_implemented
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
+from engine.api.operations import plugin_drivers
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, record_prune
 from engine.api.params import Query, cause_of
 from engine.api.shapes import volumes as shapes
@@ -38,8 +40,9 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/volumes")
     async def list_volumes() -> Response:
-        found = [verbs.shown(state) for state in verbs.filtered(Query.of(request).filters())]
-        return json_response({"Volumes": found, "Warnings": None})
+        foreign, warnings = ([], []) if "at" in request.args else await plugin_drivers.listed(context)
+        found = [verbs.shown(state) for state in verbs.filtered(Query.of(request).filters(), foreign)]
+        return json_response({"Volumes": found, "Warnings": warnings or None})
 
     @routes.post("/volumes/create")
     async def create() -> Response:
@@ -57,7 +60,10 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/volumes/<path:name>")
     async def inspect(name: str) -> Response:
-        return json_response(verbs.shown(verbs.find(name)))
+        if "at" in request.args:
+            return json_response(verbs.shown(verbs.find(name)))
+        state = await plugin_drivers.find(context, name) or verbs.find(name)
+        return json_response(verbs.shown(state) | await plugin_drivers.details(context, state))
 
     @routes.put("/volumes/<path:name>")
     async def update(name: str) -> Response:
@@ -65,12 +71,7 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.delete("/volumes/<path:name>")
     async def delete(name: str) -> Response:
-        try:
-            await verbs.remove(verbs.find(name), cause_of(request))
-        except Rejected as error:
-            # force ignores a missing volume, not one in use (VOL-04).
-            if error.reason is not Reason.NOT_FOUND or not Query.of(request).flag("force"):
-                raise
+        await verbs.delete(name, cause_of(request), force=Query.of(request).flag("force"))
         return empty(204)
 
     return routes
@@ -86,12 +87,12 @@ class VolumeRoutes:
     def find(self, name: str) -> VolumeState:
         return self._context.views.volumes.find(name)
 
-    def filtered(self, filters: Filters) -> list[VolumeState]:
+    def filtered(self, filters: Filters, foreign: Iterable[VolumeState]) -> list[VolumeState]:
         filters.validate(LIST_FILTERS)
         dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
         return [
             state
-            for state in self._context.views.volumes
+            for state in (*self._context.views.volumes, *foreign)
             if state.status is VolumeStatus.READY
             and filters.match("name", state.name)
             and filters.exact("driver", state.driver)
@@ -110,7 +111,7 @@ class VolumeRoutes:
         check_name(name)
         driver = body.driver or LOCAL.name
         options = dict(body.driver_opts or {})
-        facts = self._context.facts
+        facts = await plugin_drivers.facts_for_volumes(self._context, [driver])
         check_driver(name, driver, options, facts.volume_drivers, quotas=facts.volume_quotas)
         command = CreateVolume(
             name=VolumeName(name),
@@ -121,11 +122,28 @@ class VolumeRoutes:
             anonymous=ANONYMOUS_LABEL in labels,
             mount_options=mount_options(driver, options, facts.volume_drivers),
         )
+        await plugin_drivers.create(self._context, command)
         await self._context.application.execute(command, cause=cause)
         state = self.find(name)
         gone = partial(self._context.views.volumes.is_gone, name)
         await self._context.ports.volumes.create(VolumeName(name), state.local_options, unless=gone)
         return state
+
+    async def delete(self, name: str, cause: Cause, *, force: bool) -> None:
+        """force ignores a missing volume, and forgets one whose plugin fails, but not one in use (VOL-04)."""
+        context, volume = self._context, VolumeName(name)
+        await plugin_drivers.adopt(context, name, cause)
+        try:
+            await self.remove(self.find(name), cause)
+        except Rejected as error:
+            if error.reason is not Reason.NOT_FOUND or not force:
+                raise
+        except PortError:
+            if not force or PLUGIN not in self.find(name).local_options:
+                raise
+            requested = RemoveVolume(name=volume, at=context.clock.now_ns())
+            await context.application.execute(requested, ReportVolumeRemoved(name=volume), cause=cause)
+            await context.ports.volumes.remove(volume)
 
     async def remove(self, state: VolumeState, cause: Cause) -> None:
         """VOL-04. Returns when the directory is deleted."""

@@ -16,7 +16,7 @@ import trio
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.volume.options import mount_request
+from engine.drivers.linux.volume.options import is_mounted_at_use
 from engine.drivers.ports.drift import Ledger
 from engine.drivers.ports.volume import Volumes
 from engine.errors import PortError
@@ -40,7 +40,7 @@ class LinuxMountInspector:
         found = mount_points()
         data_root = os.path.realpath(self._data_root)
         inside = (*(f"{data_root}/{name}/" for name in OURS), f"{os.path.realpath(self._exec_root)}/")
-        with_device = [name for name, options in ledger.volumes.items() if mount_request(options)]
+        with_device = [name for name, options in ledger.volumes.items() if is_mounted_at_use(options)]
         places = {name: f"{data_root}/volumes/{name}/_data" for name in with_device}
         wanted = {places[name]: name for name in ledger.mounted if name in places}
         # The start itself unmounts what no container uses any more, without reporting it.

@@ -5,6 +5,8 @@ Owns: the handshake, and what is known of each plugin. discovery.py and client.p
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     import ssl
 
 PATIENCE_S = 15.0
+_SCAN_S = 2.0
 _LOOK_AGAIN_S = 0.2
 
 
@@ -43,7 +46,7 @@ class HostPlugins:
     async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
         plugin = await self._activated(name, patient=True)
         try:
-            return await self._call(plugin, method, request, answer)
+            return await self._call(plugin, method, request, answer, self._patience_s)
         except PortError as error:
             if error.retriable and not plugin.folders:
                 self._known.pop(name, None)  # it may come back at another address
@@ -51,6 +54,17 @@ class HostPlugins:
 
     def active(self, kind: str) -> tuple[str, ...]:
         return tuple(sorted({plugin.name for plugin in self._known.values() if kind in plugin.kinds}))
+
+    async def available(self, kind: str) -> tuple[str, ...]:
+        names: set[str] = set()
+        for folder in self._folders:
+            with contextlib.suppress(OSError):
+                names.update(os.path.splitext(file)[0] for file in os.listdir(folder))
+        self._known = {name: plugin for name, plugin in self._known.items() if plugin.folders or name in names}
+        for name in sorted(names):
+            with contextlib.suppress(PortError), trio.move_on_after(_SCAN_S):
+                await self._activated(name, patient=False)
+        return self.active(kind)
 
     def register(self, name: str, plugin: Plugin | None) -> None:
         if plugin is None:
@@ -66,7 +80,7 @@ class HostPlugins:
             if found := discover(name, self._folders):
                 address, self._tls[name] = found
                 plugin = Plugin(name=name, address=address)
-                manifest = await self._call(plugin, "Plugin.Activate", None, _Manifest)
+                manifest = await self._call(plugin, "Plugin.Activate", None, _Manifest, deadline - trio.current_time())
                 self._known[name] = replace(plugin, kinds=frozenset(map(str.lower, manifest.implements)))
             elif trio.current_time() < deadline:
                 await trio.sleep(_LOOK_AGAIN_S)
@@ -74,8 +88,8 @@ class HostPlugins:
                 raise not_found(name)
         return self._known[name]
 
-    async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A]) -> A:
+    async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A], patience_s: float) -> A:
         from engine.drivers.plugins import client
 
-        status, body = await client.post(plugin.address, self._tls.get(plugin.name), method, request, self._patience_s)
+        status, body = await client.post(plugin.address, self._tls.get(plugin.name), method, request, patience_s)
         return client.decode(method, status, body, answer)

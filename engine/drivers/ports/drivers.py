@@ -15,7 +15,7 @@ from engine.drivers.ports.identities import HostDevices, Identities
 from engine.drivers.ports.logs import Logs
 from engine.drivers.ports.network import Networks, Resolver, Sandboxes
 from engine.drivers.ports.peers import PeerNetwork
-from engine.drivers.ports.plugins import Plugins
+from engine.drivers.ports.plugins import PluginFiles, Plugins
 from engine.drivers.ports.registry import Registry
 from engine.drivers.ports.repositories import Repositories
 from engine.drivers.ports.runtime import Meter, Runtime, Streams
@@ -61,6 +61,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     process_table: ProcessTable
     registry: Registry
     plugins: Plugins
+    plugin_files: PluginFiles
     repositories: Repositories
     peers: PeerNetwork
     begin: Callable[[trio.Nursery], Awaitable[None]]

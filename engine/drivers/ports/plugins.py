@@ -2,20 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol, TypeVar
 
 import msgspec
 
+from engine.aggregates.values.descriptor import Descriptor
 from engine.errors import Fault, PortError
 
-AUTHORIZATION, VOLUME, LOG, NETWORK, IPAM = "authz", "volumedriver", "logdriver", "networkdriver", "ipamdriver"
+AUTHORIZATION, VOLUME, LOG = "authz", "volumedriver", "logdriver"
 """Kinds of plugins, in lower case as in `docker.volumedriver/1.0`."""
+SOCKETS, PIPES = "/run/docker/plugins", "/run/docker/logging"
+"""Where a managed plugin sees the folders of its socket, and of the pipes with containers' output."""
 
 
 class Answer(msgspec.Struct, frozen=True, rename="pascal"):
     """What every response may have. Subclasses add the fields of a method."""
 
     err: str = ""
+
+
+class _Volume(msgspec.Struct, frozen=True, rename="pascal"):
+    name: str = ""
+    status: Mapping[str, object] | None = None
+
+
+class _Capabilities(msgspec.Struct, frozen=True, rename="pascal"):
+    scope: str = ""
+
+
+class VolumeAnswer(Answer, frozen=True):
+    """The response of a volume plugin's Get, List or Capabilities."""
+
+    volume: _Volume | None = None
+    volumes: tuple[_Volume, ...] = ()
+    capabilities: _Capabilities = _Capabilities()
 
 
 A = TypeVar("A", bound=Answer)
@@ -47,8 +69,65 @@ class Plugins(Protocol):
         """Return the names of the plugins of a kind that were found or registered."""
         ...
 
+    async def available(self, kind: str) -> tuple[str, ...]:
+        """Like `active`, after a handshake with every plugin of the host that listens. Never raises."""
+        ...
+
     def register(self, name: str, plugin: Plugin | None) -> None:
         """Make a managed plugin known under a name, or forget the name."""
+        ...
+
+
+class PluginFolders(msgspec.Struct, frozen=True, kw_only=True):
+    """Paths on the host. propagated: mounts that the plugin makes below it reach the host. output: its own log."""
+
+    rootfs: str
+    sockets: str
+    pipes: str
+    propagated: str
+    output: str
+
+
+class PluginFiles(Protocol):
+    """The files of plugins. A tree is the root file system of one release, with the blobs that it was made from.
+    Methods raise PortError. A tree is durable when they return; after a failure, `keep_only` removes its remains."""
+
+    async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
+        """Make a tree from a tar with `config.json` and `rootfs`. Returns the former, the layer and its DiffID."""
+        ...
+
+    async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
+        """Make a tree from layers, lowest first, each verified by its descriptor."""
+        ...
+
+    def blob(self, tree: str, layer: Descriptor, offset: int) -> AsyncIterator[bytes]: ...
+
+    def folders(self, plugin_id: str, tree: str) -> PluginFolders: ...
+
+    async def prepare(self, folders: PluginFolders, *, propagates: bool) -> None:
+        """Make the folders ready for a new process."""
+        ...
+
+    async def release(self, folders: PluginFolders) -> None:
+        """Undo `prepare`, with all that the plugin has mounted. Idempotent."""
+        ...
+
+    async def listens(self, plugin: Plugin) -> bool: ...
+
+    async def keep_only(self, ids: Collection[str]) -> None:
+        """Discard the files of all other trees and plugins."""
+        ...
+
+    def pipe(self, plugin: Plugin, name: str) -> tuple[str, str]:
+        """Return the path of a log plugin's pipe on the host, and for the plugin."""
+        ...
+
+    def opened(self, pipe: str) -> AbstractContextManager[None]:
+        """Create a pipe. During the block, reader and writer can open it without waiting for each other."""
+        ...
+
+    async def remove_pipe(self, pipe: str) -> bool:
+        """Give the reader some seconds to empty a pipe, and remove it. Returns whether it existed."""
         ...
 
 

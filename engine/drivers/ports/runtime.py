@@ -40,6 +40,8 @@ class LogSpec(msgspec.Struct, frozen=True, kw_only=True):
     driver: str
     path: str = ""
     cache_path: str = ""
+    pipe: str = ""
+    """The named pipe that the driver reads, if it is a plugin."""
     subject: LogSubject = LogSubject(config={}, container_id="", name="")
 
 

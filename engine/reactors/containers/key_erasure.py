@@ -32,7 +32,7 @@ class KeyReactor:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
         living = {f"container:{state.container_id}" for state in self._context.views.containers}
-        self._doomed |= set(self._context.vault.owners()) - living
+        self._doomed |= {owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")} - living
         if self._doomed:
             self._more.set()
         async with trio.open_nursery() as nursery:

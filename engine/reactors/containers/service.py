@@ -51,6 +51,7 @@ class ContainerService:
         """Execute the effects that all containers require now, then follow the log from `after`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._names.follow, after, name="names")
+            self._starts.log_plugins.begin(nursery)
             for reactor in (self.execs, self._lifecycle, self.health, self._keys):
                 await nursery.start(reactor.run, after)
             task_status.started()

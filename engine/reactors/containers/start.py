@@ -38,6 +38,7 @@ from engine.errors import PortError
 from engine.planning import transactions
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers import plan as effects
+from engine.reactors.containers.log_plugins import LogPlugins
 from engine.reactors.containers.log_spec import log_spec
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.network_joins import started
@@ -60,6 +61,7 @@ class Starts:
         self._paths = context.ports.host_paths
         self._network = network
         self._processes = processes
+        self.log_plugins = LogPlugins(context)
         self._ephemeral = context.host_profile.ephemeral
         self.configure(context.config)
 
@@ -247,7 +249,8 @@ class Starts:
                 runtime=self._runtimes.get(state.runtime, "native"),
                 netns_fd=sandboxing.netns_fd,
             )
-            return await self._runtime.start(launch)
+            async with self.log_plugins.piped(state, launch.log) as log:
+                return await self._runtime.start(replace(launch, log=log))
         finally:
             # From here on, only the process holds the namespace.
             if sandboxing.netns_fd >= 0:

@@ -43,6 +43,13 @@ HOST_PROFILE = HostProfile(
 )
 
 
+class NoPluginFiles:
+    """A simulated host has no plugins."""
+
+    async def keep_only(self, ids: object) -> None:
+        pass
+
+
 def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
     runtime = SimulatedRuntime(machine, gate, faults)
     given = (machine, gate, faults)
@@ -53,6 +60,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
     absent = cast(Any, None)  # not used by simulated clients
     return Drivers(
         plugins=HostPlugins(()),
+        plugin_files=NoPluginFiles(),
         host=SimulatedHost(),
         runtime=runtime,
         streams=runtime,

@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from engine.drivers.linux.runtime.supervisor.logs.dial import KINDS
+from engine.drivers.linux.runtime.supervisor.logs.dial import KINDS, Fifo
 from engine.drivers.linux.runtime.supervisor.logs.secure import context
 
 DEADLINE_S = 10.0
@@ -31,6 +31,8 @@ async def open_door(plan: dict[str, Any]) -> int:
         return -1
     try:
         with trio.fail_after(DEADLINE_S):
+            if server["network"] == "fifo":
+                return Fifo.open(server["paths"][0][1])
             if server["paths"]:
                 return await _local(server["paths"])
             if server["tls"]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from engine.drivers.linux.logs import fluentd, gelf, journald, json_file, local, syslog
 from engine.drivers.linux.logs.log_driver import LinuxLogDriver
+from engine.drivers.linux.logs.servers import queue, server
 from engine.drivers.ports.runtime import LogSpec
 
 LOG_DRIVERS: tuple[LinuxLogDriver, ...] = (
@@ -28,4 +29,7 @@ def log_plan(log: LogSpec, drivers: Mapping[str, LinuxLogDriver]) -> dict[str, A
     for a tag with an invalid template."""
     if log.driver == "none":
         return {"driver": "none"}
+    if log.pipe:
+        outlet = {"server": server(paths=(("fifo", log.pipe),)), "queue": queue(log.subject.config, patience=1)}
+        return {"driver": "plugin", "cache": local.cache_plan(log), **outlet}
     return {"cache": local.cache_plan(log), **drivers[log.driver].plan(log)}

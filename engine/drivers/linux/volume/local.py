@@ -31,6 +31,7 @@ from engine.drivers.linux.volume.options import (
     NO_QUOTAS,
     PROPAGATION,
     MountRequest,
+    is_mounted_at_use,
     mount_request,
     size_of,
     validate,
@@ -112,7 +113,7 @@ class LocalVolumes:
     ) -> bool:
         if not _may_have(lowers, path):
             return False
-        if subpath or mount_request(options) is not None or os.path.lexists(f"{self._folder(name)}/{_FILLING}"):
+        if subpath or is_mounted_at_use(options) or os.path.lexists(f"{self._folder(name)}/{_FILLING}"):
             return True
         try:
             with os.scandir(self._data(name)) as children:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 import msgspec
 
 from engine.aggregates.values import go_values
+from engine.aggregates.values.volume_drivers import PLUGIN
 from engine.drivers.linux.storage import kernel
 from engine.errors import Fault, PortError
 
@@ -80,6 +81,11 @@ def size_of(options: Mapping[str, str]) -> int:
         return go_values.binary_bytes(text) if text else 0
     except ValueError as error:
         raise _invalid(str(error)) from error
+
+
+def is_mounted_at_use(options: Mapping[str, str]) -> bool:
+    """Whether a volume is more than a plain directory."""
+    return PLUGIN in options or mount_request(options) is not None
 
 
 def mount_request(options: Mapping[str, str]) -> MountRequest | None:

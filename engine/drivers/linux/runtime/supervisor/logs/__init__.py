@@ -20,6 +20,7 @@ from .gelf import open_gelf
 from .journald import open_journald
 from .json_file import JsonFile
 from .local import Local
+from .plugin import open_plugin
 from .syslog import open_syslog
 
 TYPE_CHECKING = False
@@ -49,6 +50,7 @@ SERVERS: dict[str, OpenRemote] = {
     "fluentd": open_fluentd,
     "gelf": open_gelf,
     "journald": open_journald,
+    "plugin": open_plugin,
     "syslog": open_syslog,
 }
 """Drivers that send all output to a server."""

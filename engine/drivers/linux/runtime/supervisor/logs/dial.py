@@ -6,6 +6,8 @@ returns the socket. server: the plan's dictionary with `network`, and `host` and
 
 from __future__ import annotations
 
+import errno
+import os
 import socket
 
 from ..helper_process import in_helper_process
@@ -23,8 +25,43 @@ PART_S = 5.0
 KINDS = {"unix": socket.SOCK_STREAM, "unixgram": socket.SOCK_DGRAM, "udp": socket.SOCK_DGRAM}
 
 
+class Fifo:
+    """The writing end of a named pipe, with the methods of a socket that an outlet uses."""
+
+    type = socket.SOCK_STREAM
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    @staticmethod
+    def open(path: str) -> int:
+        """Raises OSError if the pipe has no reader."""
+        return os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def send(self, data: memoryview) -> int:
+        return os.write(self._fd, data)
+
+    def recv(self, size: int) -> bytes:
+        """A writing end reports only that its reader is gone."""
+        raise BrokenPipeError(errno.EPIPE, "closed by the plugin")
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
 def dial(loop: Loop, server: LogPlan, done: Callable[[int, str], None]) -> None:
     """Calls done(fd, ""), or done(-1, reason), possibly before this function returns."""
+    if server["network"] == "fifo":
+        try:
+            fd = Fifo.open(server["paths"][0][1])
+        except OSError as error:
+            done(-1, f"the plugin does not read: {error.strerror}")
+        else:
+            done(fd, "")
+        return
     if server["paths"]:
         done(*_local(server["paths"]))
         return

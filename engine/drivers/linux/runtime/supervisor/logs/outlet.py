@@ -18,7 +18,7 @@ import sys
 import time
 
 from ..loop import HANGUP, READ, WRITE
-from .dial import dial, part
+from .dial import Fifo, dial, part
 from .secure import secured
 from .spool import Spool
 
@@ -238,8 +238,9 @@ class Outlet:
     # ---- the connection
 
     def _adopt(self, fd: int) -> None:
-        sock = socket.socket(fileno=fd)
-        sock.setblocking(False)
+        sock: Any = Fifo(fd) if self._server["network"] == "fifo" else socket.socket(fileno=fd)
+        if not isinstance(sock, Fifo):
+            sock.setblocking(False)
         self._datagrams = sock.type == socket.SOCK_DGRAM
         self._dialled_at = time.monotonic()
         try:
@@ -335,7 +336,7 @@ class Outlet:
         """Close a working connection. Closing it with unread bytes of the server (such as a TLS session ticket) would
         reset it, and data on its way would be lost. So the server closes first, or a time limit passes."""
         sock, self._sock = self._sock, None
-        if sock is not None and self._ready and not self._datagrams:
+        if sock is not None and self._ready and not self._datagrams and self._server["network"] != "fifo":
             self._loop.unwatch(sock.fileno())
             part(self._loop, sock)
         elif sock is not None:

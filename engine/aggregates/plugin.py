@@ -1,0 +1,168 @@
+"""Managed plugins: installed, set, enabled, upgraded, removed (PLG-04). Small aggregate in one module.
+
+Files are complete before an event names them, and a plugin listens before it is recorded as enabled. So every event is
+an outcome, and a crash leaves only files or a process without an owner, which the next start removes.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
+from engine.aggregates.values.descriptor import Descriptor
+from engine.aggregates.values.plugins import PluginConfig
+from engine.aggregates.values.sealed import EncryptedValue
+
+
+class Release(msgspec.Struct, frozen=True, kw_only=True):
+    """One version of a plugin. tree: the id of its files. reference: where it was pulled from, "" if it was created."""
+
+    tree: str = ""
+    reference: str = ""
+    config: PluginConfig = PluginConfig()
+    layers: tuple[Descriptor, ...] = ()
+
+
+class PluginCommand(Command, frozen=True, kw_only=True):
+    plugin_id: str
+
+    @property
+    def key(self) -> str:
+        return self.plugin_id
+
+
+class InstallPlugin(PluginCommand, frozen=True, kw_only=True):
+    """Of a plugin that exists, this is an upgrade."""
+
+    name: str
+    release: Release
+
+
+class SetPlugin(PluginCommand, frozen=True, kw_only=True):
+    """settings: all values by name, as JSON. They are often credentials."""
+
+    settings: EncryptedValue
+
+
+class EnablePlugin(PluginCommand, frozen=True, kw_only=True):
+    pass
+
+
+class DisablePlugin(PluginCommand, frozen=True, kw_only=True):
+    pass
+
+
+class RemovePlugin(PluginCommand, frozen=True, kw_only=True):
+    pass
+
+
+class PluginEvent(Event, frozen=True, kw_only=True):
+    name: str
+
+
+class PluginInstalled(PluginEvent, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "plugin.installed"
+    release: Release
+
+
+class PluginSet(PluginEvent, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "plugin.set"
+    settings: EncryptedValue
+
+
+class PluginEnabled(PluginEvent, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "plugin.enabled"
+
+
+class PluginDisabled(PluginEvent, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "plugin.disabled"
+
+
+class PluginRemoved(PluginEvent, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "plugin.removed"
+
+
+class PluginStatus(enum.Enum):
+    ABSENT = "absent"
+    DISABLED = "disabled"
+    ENABLED = "enabled"
+    REMOVED = "removed"
+
+
+TRANSITIONS: dict[tuple[PluginStatus, type[Event]], tuple[PluginStatus, str]] = {
+    (PluginStatus.ABSENT, PluginInstalled): (PluginStatus.DISABLED, "user"),
+    (PluginStatus.DISABLED, PluginInstalled): (PluginStatus.DISABLED, "user"),
+    (PluginStatus.DISABLED, PluginSet): (PluginStatus.DISABLED, "user"),
+    (PluginStatus.DISABLED, PluginEnabled): (PluginStatus.ENABLED, "user"),
+    (PluginStatus.ENABLED, PluginDisabled): (PluginStatus.DISABLED, "user"),
+    (PluginStatus.DISABLED, PluginRemoved): (PluginStatus.REMOVED, "user"),
+}
+
+
+class PluginState(msgspec.Struct, frozen=True, kw_only=True):
+    """name: familiar, with its tag."""
+
+    plugin_id: str
+    status: PluginStatus = PluginStatus.ABSENT
+    name: str = ""
+    release: Release = Release()
+    settings: EncryptedValue | None = None
+
+    @property
+    def enabled(self) -> bool:
+        return self.status is PluginStatus.ENABLED
+
+
+AnyCommand = InstallPlugin | SetPlugin | EnablePlugin | DisablePlugin | RemovePlugin
+
+
+def decide(state: PluginState, command: AnyCommand) -> tuple[Event, ...]:
+    event, refusal = _wanted(state.name, command)
+    if (state.status, type(event)) in TRANSITIONS:
+        return (event,)
+    if state.status in (PluginStatus.ABSENT, PluginStatus.REMOVED):
+        raise Rejected(Reason.NOT_FOUND, f'plugin "{state.name or state.plugin_id}" not found')
+    raise Rejected(Reason.CONFLICT, refusal)
+
+
+def _wanted(name: str, command: AnyCommand) -> tuple[Event, str]:
+    """Return a command's event, and moby's message if the plugin's status does not allow it."""
+    match command:
+        case InstallPlugin():
+            installed = PluginInstalled(name=command.name, release=command.release)
+            return installed, f"plugin must be disabled before upgrading: plugin {name} is enabled"
+        case SetPlugin():
+            refusal = "cannot set on an active plugin, disable plugin before setting"
+            return PluginSet(name=name, settings=command.settings), refusal
+        case EnablePlugin():
+            return PluginEnabled(name=name), f"plugin already enabled: plugin {name} is enabled"
+        case DisablePlugin():
+            return PluginDisabled(name=name), f"plugin is already disabled: plugin {name} found but disabled"
+        case RemovePlugin():
+            return PluginRemoved(name=name), f"plugin {name} is enabled"
+        case _:
+            assert_never(command)
+
+
+def evolve(state: PluginState, event: PluginEvent) -> PluginState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0], name=event.name)
+    if isinstance(event, PluginInstalled):
+        return replace(state, release=event.release)
+    return replace(state, settings=event.settings) if isinstance(event, PluginSet) else state
+
+
+DECIDER: Decider[PluginState] = Decider(
+    name="plugin",
+    initial=lambda key: PluginState(plugin_id=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is PluginStatus.REMOVED,
+    commands=(InstallPlugin, SetPlugin, EnablePlugin, DisablePlugin, RemovePlugin),
+    events=(PluginInstalled, PluginSet, PluginEnabled, PluginDisabled, PluginRemoved),
+)

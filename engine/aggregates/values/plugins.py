@@ -1,0 +1,194 @@
+"""The configuration of a managed plugin (its `config.json`), the privileges that it asks for, and its settings. Pure.
+
+Source: moby api/types/plugin, daemon/pkg/plugin/backend_linux.go (computePrivileges), v2/settable.go.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.go_json import fold
+
+CONFIG_MEDIA_TYPE = "application/vnd.docker.plugin.v1+json"
+CONFIG_BYTES_MAX = 1 << 16
+_SOCKET = re.compile(r"\w[\w.-]{0,63}", re.ASCII)
+_TYPE = re.compile(r"[\w.-]+\.([\w-]+)/[\w.]+")
+
+
+class _Part(msgspec.Struct, frozen=True, rename="pascal"):
+    pass
+
+
+class Setting(_Part, frozen=True):
+    """settable: the fields that `docker plugin set` may change."""
+
+    name: str = ""
+    description: str = ""
+    settable: tuple[str, ...] = ()
+
+
+class Variable(Setting, frozen=True):
+    value: str | None = None
+
+
+class Arguments(Setting, frozen=True):
+    value: tuple[str, ...] = ()
+
+
+class Device(Setting, frozen=True):
+    path: str | None = None
+
+
+class Mount(Setting, frozen=True):
+    source: str | None = None
+    destination: str = ""
+    type: str = ""
+    options: tuple[str, ...] = ()
+
+
+class Interface(_Part, frozen=True):
+    """types: `docker.volumedriver/1.0`. socket: a name in /run/docker/plugins."""
+
+    socket: str = ""
+    types: tuple[str, ...] = ()
+    protocol_scheme: str = ""
+
+
+class Linux(_Part, frozen=True):
+    allow_all_devices: bool = False
+    capabilities: tuple[str, ...] = ()
+    devices: tuple[Device, ...] = ()
+
+
+class Network(_Part, frozen=True):
+    type: str = ""
+
+
+class User(msgspec.Struct, frozen=True, rename="upper", omit_defaults=True):
+    uid: int = 0
+    gid: int = 0
+
+
+class RootFS(msgspec.Struct, frozen=True):
+    type: str = "layers"
+    diff_ids: tuple[str, ...] = ()
+
+
+class PluginConfig(_Part, frozen=True):
+    description: str = ""
+    documentation: str = ""
+    interface: Interface = Interface()
+    entrypoint: tuple[str, ...] = ()
+    work_dir: str = ""
+    user: User = User()
+    network: Network = Network()
+    linux: Linux = Linux()
+    ipc_host: bool = False
+    pid_host: bool = False
+    propagated_mount: str = ""
+    mounts: tuple[Mount, ...] = ()
+    env: tuple[Variable, ...] = ()
+    args: Arguments = Arguments()
+    rootfs: RootFS = msgspec.field(default=RootFS(), name="rootfs")
+
+    @property
+    def kinds(self) -> frozenset[str]:
+        """`volumedriver` for `docker.volumedriver/1.0`."""
+        return frozenset(found[1].lower() for each in self.interface.types if (found := _TYPE.fullmatch(each)))
+
+    @property
+    def variables(self) -> tuple[str, ...]:
+        return tuple(f"{each.name}={each.value}" for each in self.env if each.value is not None)
+
+
+class Privilege(_Part, frozen=True):
+    name: str = ""
+    description: str = ""
+    value: tuple[str, ...] = ()
+
+
+def parse_config(body: bytes) -> PluginConfig:
+    """Raises Rejected(INVALID)."""
+    if len(body) > CONFIG_BYTES_MAX or b"\\u0000" in body:
+        raise Rejected(Reason.INVALID, "invalid config json: too long, or with a zero byte")
+    try:
+        config = msgspec.convert(fold(msgspec.json.decode(body), PluginConfig), PluginConfig)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise Rejected(Reason.INVALID, f"invalid config json: {error}") from error
+    if config.interface.socket and not _SOCKET.fullmatch(config.interface.socket):
+        raise Rejected(Reason.INVALID, "invalid config json: the socket must be a plain file name")
+    if not all(0 <= number < 1 << 31 for number in (config.user.uid, config.user.gid)):
+        raise Rejected(Reason.INVALID, "invalid config json: the user is out of range")
+    return config
+
+
+def privileges(config: PluginConfig) -> Iterator[Privilege]:
+    """Yield what a user has to grant."""
+    if config.network.type not in ("", "null", "bridge"):
+        yield Privilege("network", "permissions to access a network", (config.network.type,))
+    for kind, shared in (("ipc", config.ipc_host), ("pid", config.pid_host)):
+        if shared:
+            yield Privilege(f"host {kind} namespace", f"allow access to host {kind} namespace", ("true",))
+    for mount in config.mounts:
+        if mount.source is not None:
+            yield Privilege("mount", "host path to mount", (mount.source,))
+    for device in config.linux.devices:
+        if device.path is not None:
+            yield Privilege("device", "host device to access", (device.path,))
+    if config.linux.allow_all_devices:
+        yield Privilege("allow-all-devices", "allow 'rwm' access to all devices", ("true",))
+    if config.linux.capabilities:
+        yield Privilege("capabilities", "list of additional capabilities required", config.linux.capabilities)
+
+
+def check_granted(config: PluginConfig, granted: Iterable[Privilege]) -> None:
+    """Raises Rejected(INVALID) unless exactly the required privileges were granted."""
+    required, given = (sorted((one.name, sorted(one.value)) for one in each) for each in (privileges(config), granted))
+    if required != given:
+        raise Rejected(Reason.INVALID, "incorrect privileges")
+
+
+def parse_settings(config: PluginConfig, words: Iterable[str]) -> dict[str, str]:
+    """Return the values of `NAME[.FIELD]=VALUE` by name. Raises Rejected(INVALID)."""
+    parts: tuple[Setting, ...] = (config.args, *config.linux.devices, *config.mounts, *config.env)
+    known = {each.name: each for each in parts if each.name}
+    values = {}
+    for key, _, value in (word.partition("=") for word in words):
+        name, _, field = (key, "", "") if key in known or "." not in key else key.rpartition(".")
+        if name not in known:
+            raise Rejected(Reason.INVALID, f'setting "{name}" not found in the plugin configuration')
+        if field not in ("", _field(known[name])) or not _is_settable(known[name]):
+            raise Rejected(Reason.INVALID, f'"{key}" is not settable')
+        values[name] = value
+    return values
+
+
+def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConfig:
+    """Apply settings. Those that an upgrade has removed have no effect."""
+
+    def is_set(part: Setting) -> bool:
+        return part.name in values and _is_settable(part)
+
+    devices = tuple(replace(one, path=values[one.name]) if is_set(one) else one for one in config.linux.devices)
+    return replace(
+        config,
+        env=tuple(replace(one, value=values[one.name]) if is_set(one) else one for one in config.env),
+        mounts=tuple(replace(one, source=values[one.name]) if is_set(one) else one for one in config.mounts),
+        linux=replace(config.linux, devices=devices),
+        args=replace(config.args, value=tuple(values[config.args.name].split()))
+        if is_set(config.args)
+        else config.args,
+    )
+
+
+def _field(part: Setting) -> str:
+    return "source" if isinstance(part, Mount) else "path" if isinstance(part, Device) else "value"
+
+
+def _is_settable(part: Setting) -> bool:
+    return _field(part) in part.settable

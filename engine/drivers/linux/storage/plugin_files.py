@@ -1,0 +1,196 @@
+"""Port PluginFiles: `<data-root>/plugins/<tree or plugin id>`, and sockets and pipes below `<exec-root>/plugins`.
+
+Archives are unpacked by workers, with the checks of image layers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import hashlib
+import math
+import os
+import select
+import shutil
+import stat
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from pathlib import Path
+
+import trio
+
+from engine.aggregates.values.descriptor import DOCKER_LAYER_GZIP, Descriptor
+from engine.aggregates.values.ids import Digest, short
+from engine.aggregates.values.plugins import CONFIG_BYTES_MAX
+from engine.drivers.linux.mounts import mount_points
+from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.paths import Places, hex_of
+from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.ports.plugins import PIPES, Plugin, PluginFolders
+from engine.errors import Fault, PortError
+
+MS_SHARED = 1 << 20
+CHUNK_BYTES = 1 << 20
+DRAIN_S, LOOK_AGAIN_S = 10.0, 0.02
+
+
+class LinuxPluginFiles:
+    """See engine/drivers/ports/plugins.py."""
+
+    def __init__(self, places: Places, workers: Workers, exec_root: str) -> None:
+        self._places, self._workers = places, workers
+        self._root, self._running = Path(places.data_root, "plugins"), Path(exec_root, "plugins")
+        self._limiter = trio.CapacityLimiter(2)
+
+    async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
+        with as_port_error("create plugin"):
+            folder = self._made(tree)
+            upload, unpacked, plain = folder / "upload", folder / "unpacked", folder / "layer"
+            await _store(archive, upload, math.inf)
+            await self._unpack(upload, unpacked, "")
+            for name, kind, what in (("config.json", stat.S_ISREG, "config"), ("rootfs", stat.S_ISDIR, "rootfs")):
+                if not os.path.lexists(unpacked / name) or not kind((unpacked / name).lstat().st_mode):
+                    raise PortError("create plugin", f"{what} not found", fault=Fault.INVALID)
+            with open(unpacked / "config.json", "rb") as file:
+                config = file.read(CONFIG_BYTES_MAX + 1)
+            rootfs = (unpacked / "rootfs").rename(folder / "rootfs")
+            made = await self._workers.run("diff_archive", {"upper": str(rootfs), "destination": str(plain)})
+            layer = await trio.to_thread.run_sync(_compressed, plain, limiter=self._limiter)
+            for used in (upload, unpacked, plain):
+                self._places.discard(str(used))
+            await trio.to_thread.run_sync(_sync, folder, limiter=self._limiter)
+            return config, layer, made["digest"]
+
+    async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
+        with as_port_error("pull plugin"):
+            folder = self._made(tree)
+            rootfs = folder / "rootfs"
+            for layer, chunks in layers:
+                blob = folder / hex_of(layer.digest)
+                if await _store(chunks, blob, layer.size) != layer.digest:
+                    words = f"filesystem layer verification failed for digest {layer.digest}"
+                    raise PortError("pull plugin", words, fault=Fault.INVALID)
+                await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
+                self._places.discard(str(rootfs))
+                (folder / "next").rename(rootfs)
+            await trio.to_thread.run_sync(_sync, folder, limiter=self._limiter)
+
+    def _made(self, name: str) -> Path:
+        self._root.mkdir(0o700, exist_ok=True)
+        (self._root / name).mkdir()
+        return self._root / name
+
+    async def _unpack(self, archive: Path, directory: Path, below: str) -> None:
+        directory.mkdir(0o755)
+        with open(archive, "rb") as file:
+            fields = {"directory": str(directory), "hashed": False, "expects": "", "below": below}
+            await self._workers.run("unpack", fields, stdin=file.fileno())
+
+    async def blob(self, tree: str, layer: Descriptor, offset: int) -> AsyncIterator[bytes]:
+        with as_port_error("push plugin"), open(self._root / tree / hex_of(layer.digest), "rb") as file:
+            file.seek(offset)
+            while chunk := await trio.to_thread.run_sync(file.read, CHUNK_BYTES, limiter=self._limiter):
+                yield chunk
+
+    def folders(self, plugin_id: str, tree: str) -> PluginFolders:
+        running = self._running / short(plugin_id)  # the path of a socket has 107 bytes at most
+        return PluginFolders(
+            rootfs=f"{self._root}/{tree}/rootfs",
+            sockets=f"{running}/s",
+            pipes=f"{running}/pipes",
+            propagated=f"{self._root}/{plugin_id}/propagated-mount",
+            output=f"{self._root}/{plugin_id}/output.log",
+        )
+
+    async def prepare(self, folders: PluginFolders, *, propagates: bool) -> None:
+        with as_port_error("enable plugin"):
+            await trio.to_thread.run_sync(shutil.rmtree, folders.sockets, True, limiter=self._limiter)
+            for path in (folders.sockets, folders.pipes, folders.propagated):
+                os.makedirs(path, exist_ok=True)
+            if propagates and os.path.realpath(folders.propagated) not in mount_points():
+                kernel.mount(folders.propagated, folders.propagated, "", kernel.MS_BIND)
+                # A peer group of its own; otherwise each mount would also appear below this one.
+                kernel.mount("", folders.propagated, "", kernel.MS_PRIVATE)
+            if propagates:
+                kernel.mount("", folders.propagated, "", MS_SHARED)
+
+    async def release(self, folders: PluginFolders) -> None:
+        with as_port_error("disable plugin"):
+            while (mounted := os.path.realpath(folders.propagated)) in mount_points():
+                kernel.umount(mounted, kernel.MNT_DETACH)
+            await trio.to_thread.run_sync(shutil.rmtree, os.path.dirname(folders.sockets), True, limiter=self._limiter)
+
+    async def listens(self, plugin: Plugin) -> bool:
+        path = plugin.address.removeprefix("unix://")
+        with contextlib.suppress(OSError), trio.socket.socket(trio.socket.AF_UNIX) as probe:
+            await probe.connect(path)
+            return not os.path.islink(path)
+        return False
+
+    async def keep_only(self, ids: Collection[str]) -> None:
+        with as_port_error("remove plugin"):
+            for name in os.listdir(self._root) if self._root.exists() else ():
+                if name not in ids:
+                    await self.release(self.folders(name, name))  # or the files of mounted volumes would be deleted
+                    self._places.discard(f"{self._root}/{name}")
+
+    def pipe(self, plugin: Plugin, name: str) -> tuple[str, str]:
+        own = dict(plugin.folders).get(PIPES)
+        path = f"{own or self._running / 'pipes'}/{name}"
+        return path, f"{PIPES}/{name}" if own else path
+
+    @contextlib.contextmanager
+    def opened(self, pipe: str) -> Iterator[None]:
+        with as_port_error("start logging"):
+            os.makedirs(os.path.dirname(pipe), exist_ok=True)
+            with contextlib.suppress(FileExistsError):
+                os.mkfifo(pipe, 0o600)
+            both_ends = os.open(pipe, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            yield
+        finally:
+            os.close(both_ends)
+
+    async def remove_pipe(self, pipe: str) -> bool:
+        if not os.path.exists(pipe):
+            return False
+        with as_port_error("stop logging"), open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+            poll = select.poll()
+            poll.register(reader, select.POLLIN)
+            with trio.move_on_after(DRAIN_S):
+                while any(events & select.POLLIN for _, events in poll.poll(0)):  # noqa: ASYNC110 - it has no event
+                    await trio.sleep(LOOK_AGAIN_S)
+            os.unlink(pipe)
+        return True
+
+
+async def _store(chunks: AsyncIterator[bytes], path: Path, bytes_max: float) -> str:
+    """Return the digest."""
+    digest, size = hashlib.sha256(), 0
+    async with await trio.open_file(path, "wb") as file:
+        async for chunk in chunks:
+            digest.update(chunk)
+            size += await file.write(chunk)
+            if size > bytes_max:
+                raise PortError("pull plugin", "a layer is longer than its manifest says", fault=Fault.INVALID)
+    return f"sha256:{digest.hexdigest()}"
+
+
+def _compressed(plain: Path) -> Descriptor:
+    """Write a layer's blob beside its tar. Blocking."""
+    with open(plain, "rb") as source, open(f"{plain}.gz", "xb+") as target:
+        with gzip.GzipFile("", "wb", 3, target, mtime=0) as compressing:
+            shutil.copyfileobj(source, compressing, CHUNK_BYTES)
+        size = target.tell()
+        target.seek(0)
+        digest = hashlib.file_digest(target, "sha256").hexdigest()
+    os.rename(f"{plain}.gz", plain.with_name(digest))
+    return Descriptor(media_type=DOCKER_LAYER_GZIP, digest=Digest(f"sha256:{digest}"), size=size)
+
+
+def _sync(folder: Path) -> None:
+    fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        kernel.syncfs(fd)
+    finally:
+        os.close(fd)

@@ -1,0 +1,90 @@
+"""Tells a log plugin when a run of a container begins and ends (PLG-09). The copier writes the output to its pipe."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.log_subject import LogSubject
+from engine.drivers.ports.plugins import LOG, Answer
+from engine.drivers.ports.runtime import LogSpec
+from engine.errors import PortError
+from engine.reactors.base import ReactorContext
+from engine.reactors.tasks import KeyedTasks, log_failure
+
+
+class LogPlugins:
+    """`begin` comes before the first start."""
+
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._works: KeyedTasks
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        """Take over the runs that an earlier engine has announced."""
+        self._works = KeyedTasks(nursery)
+        for state in self._context.views.containers:
+            if (state.alive or state.starting) and self._has_plugin(state):
+                self._watch(state)
+
+    @asynccontextmanager
+    async def piped(self, state: ContainerState, log: LogSpec) -> AsyncIterator[LogSpec]:
+        """Surround the start of a process, and yield its log with the plugin's pipe, if any. Raises PortError."""
+        if not self._has_plugin(state):
+            yield log
+            return
+        ports = self._context.ports
+        pipe, seen_as = await self._pipe(state)
+        self._watch(state)
+        with ports.plugin_files.opened(pipe):
+            try:
+                request = {"File": seen_as, "Info": _info(log.subject)}
+                await ports.plugins.call(log.driver, "LogDriver.StartLogging", request, Answer)
+            except PortError as error:
+                raise PortError("start", f"failed to initialize logging driver: {error.message}") from error
+            yield replace(log, pipe=pipe)
+
+    def _has_plugin(self, state: ContainerState) -> bool:
+        return state.host.log_config.type not in ("", "none", *self._context.host_profile.rules.log_drivers)
+
+    async def _pipe(self, state: ContainerState) -> tuple[str, str]:
+        plugin = await self._context.ports.plugins.find(state.host.log_config.type, LOG, patient=True)
+        return self._context.ports.plugin_files.pipe(plugin, f"{state.container_id}-{state.run}")
+
+    def _watch(self, state: ContainerState) -> None:
+        def is_over(now: ContainerState) -> bool:
+            return now.run != state.run or not (now.alive or now.starting)
+
+        async def watch() -> None:
+            await self._context.pump.until(CONTAINER, state.container_id, is_over)
+            await log_failure(partial(self._stop, state), f"the log plugin of {state.name}")
+
+        self._works.begin((state.container_id, state.run), watch)
+
+    async def _stop(self, state: ContainerState) -> None:
+        ports, (pipe, seen_as) = self._context.ports, await self._pipe(state)
+        if await ports.plugin_files.remove_pipe(pipe):
+            await ports.plugins.call(state.host.log_config.type, "LogDriver.StopLogging", {"File": seen_as}, Answer)
+
+
+def _info(subject: LogSubject) -> dict[str, object]:
+    """Source: moby daemon/logger/loginfo.go."""
+    return {
+        "Config": subject.config,
+        "ContainerID": subject.container_id,
+        "ContainerName": f"/{subject.name}",
+        "ContainerEntrypoint": subject.path,
+        "ContainerArgs": subject.args,
+        "ContainerImageID": subject.image_id,
+        "ContainerImageName": subject.image_name,
+        "ContainerCreated": subject.created_at,
+        "ContainerEnv": subject.env,
+        "ContainerLabels": subject.labels,
+        "DaemonName": "docker",
+    }

@@ -1,0 +1,1 @@
+"""Managed plugins. See docs/design/plugins.md."""
