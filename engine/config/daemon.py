@@ -130,7 +130,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_download_attempts: int = 5
 
     builder: BuilderConfig = BuilderConfig()
-    buildkit: bool = True
+    features: Mapping[str, bool] = {}
 
     default_runtime: str = "native"
     runtimes: Mapping[str, RuntimeConfig] = {}

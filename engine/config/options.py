@@ -238,14 +238,12 @@ OPTIONS: tuple[Option, ...] = (
     _accept("containerd-plugins-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("deprecated-key-path", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
     _accept("experimental", Kind.BOOLEAN, "no feature of this engine depends on it"),
-    _accept(
+    _have(
         "feature",
         Kind.FEATURES,
-        "except that `buildkit=false` tells clients to use the classic builder",
+        f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
+        "other features have no effect",
         key="features",
-        only=lambda features: not any(features.get(name) for name in ABSENT_FEATURES),
-        accepted="every feature, on or off, except the refused ones",
-        otherwise=f"{' and '.join(ABSENT_FEATURES)} are not implemented",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "only a swarm has a control plane network"),
     _accept("node-generic-resource", Kind.LIST, "only a swarm uses them", key="node-generic-resources"),
@@ -437,8 +435,9 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         reason = without_password(str(error))
         shown = HIDDEN if option.kind is Kind.WEBHOOKS else _shown(source)
         raise ConfigError(f'invalid value "{shown}" for {option.name}: {reason}') from error
-    if option.kind is Kind.FEATURES and "buildkit" in value:
-        fields["buildkit"] = value["buildkit"]
+    if option.kind is Kind.FEATURES and any(value.get(name) for name in ABSENT_FEATURES):
+        absent = f"{' and '.join(ABSENT_FEATURES)} are not implemented"
+        raise ConfigError(f"the option {option.name} is not implemented by this engine: {absent}")
     if not option.implemented:
         if not option.accepts(value):
             raise ConfigError(f"the option {option.name} is not implemented by this engine: {option.otherwise}")

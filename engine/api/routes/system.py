@@ -32,7 +32,7 @@ PING_HEADERS = {
 
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("system", __name__)
-    builder = {"Builder-Version": "2" if context.config.buildkit else "1"}  # the default of clients (BLD-19)
+    builder = {"Builder-Version": "2" if context.config.features.get("buildkit", True) else "1"}  # BLD-19
 
     def swarm_header() -> str:
         return swarm_shapes.ping_header(context.swarm.status if context.swarm is not None else SwarmStatus())
