@@ -9,7 +9,7 @@ SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/runtime/supervisor/runner
 PACKAGES := python3-venv busybox-static nftables libnftables1 iproute2 procps tini e2fsprogs
 
-.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft guest hunt
+.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm crash-swarm guest hunt
 
 demo: setup
 	@$(BIN)/python scripts/demo.py
@@ -50,6 +50,15 @@ simulate: setup
 simulate-raft: SEEDS = 100000
 simulate-raft: setup
 	$(BIN)/python -m tests.raft.simulation --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
+
+# Swarms of whole engines in one process, by seed. One takes half a second; `make test` runs 50.
+simulate-swarm: SEEDS = 5000
+simulate-swarm: setup
+	$(BIN)/python -m tests.simulation --swarm --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
+
+# Three and five real managers under load: 50 leaders killed, 10 partitions and a full disk for each. Needs root.
+crash-swarm: setup
+	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
 
 # Every operation, every point, each process that can die: about 3,300 deaths, half an hour on two processors. Updates
 # docs/reliability.md.

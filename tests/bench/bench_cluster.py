@@ -1,55 +1,89 @@
-"""Measures a cluster's log: `python -m tests.bench.bench_cluster`. Three managers in *one* process, without a network.
+"""Measures commits of a swarm's log without HTTP: `python -m tests.bench.bench_cluster`, as root. Asserts nothing.
 
-Asserts nothing; only ratios are reliable. In a real cluster, three processes share the work of this one.
+Three managers run in three network namespaces, with TLS and their own files. Two are ordinary engines. The leader is
+this program: the same composition, with simulated containers. Each write creates a config, with two events.
 """
 
 from __future__ import annotations
 
 import statistics
+import subprocess
 import sys
-import tempfile
 import time
-from pathlib import Path
+from itertools import count
+from random import Random
 
 import trio
+from msgspec.structs import replace
 
+from engine.aggregates.config import CreateConfig
+from engine.aggregates.names import NameKind, ReserveName
+from engine.api.shapes.swarm import InitBody, init_request
+from engine.clock import SystemClock
+from engine.config.daemon import DaemonConfig
+from engine.daemon.engine import Engine
+from engine.drivers.linux.peers import TlsNetwork
+from engine.entropy import SystemEntropy
+from engine.reactors.cluster.manager import Manager
 from tests.bench.bench_log import show
-from tests.raft.cluster import Manager, network
-from tests.support.counter import CAUSE, Add
+from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
+from tests.simulation.faults import Faults, Gate
+from tests.simulation.machine import Machine
+from tests.support.counter import CAUSE
+from tests.support.swarm import running_hosts
+
+_numbers = count()
 
 
 async def writers(manager: Manager, number: int, calls: int) -> None:
     latencies: list[float] = []
 
-    async def write(name: str) -> None:
+    async def write() -> None:
         for _ in range(calls // number):
-            began = time.perf_counter()
-            await manager.log.execute(Add(name=name), cause=CAUSE)
+            name, began = f"c{next(_numbers)}", time.perf_counter()
+            create = CreateConfig(id=name, at=1, name=name, labels={}, value=bytes(200), templating=None)
+            await manager.execute(ReserveName(kind=NameKind.CONFIG, name=name, owner=name), create, cause=CAUSE)
             latencies.append(time.perf_counter() - began)
 
     began, cpu = time.perf_counter(), time.process_time()
     async with trio.open_nursery() as nursery:
-        for index in range(number):
-            nursery.start_soon(write, f"w{number}-{index}")
+        for _ in range(number):
+            nursery.start_soon(write)
     spent, cpu = time.perf_counter() - began, time.process_time() - cpu
-    show(f"{number} writers on manager {manager.log.id}", len(latencies) / spent, "events/s")
-    show("  latency of a call, median", statistics.median(latencies) * 1e6, "us")
-    show("  CPU an event, all managers", cpu / len(latencies) * 1e6, "us")
+    show(f"{number} writers", 2 * len(latencies) / spent, "events/s")
+    show("  commit, median", statistics.median(latencies) * 1e6, "us")
+    show("  the leader's CPU time for a commit", cpu / len(latencies) * 1e6, "us")
 
 
-async def main(size: int) -> None:
-    with tempfile.TemporaryDirectory() as directory:
-        async with network(Path(directory)) as net:
-            managers = await net.found(size)
-            leader = await net.leader()
-            for number in (1, 64, 256):
-                await writers(leader, number, 2048)
-            await writers(next((one for one in managers if one is not leader), leader), 64, 2048)
-            began = time.perf_counter()
-            for _ in range(100):
-                await leader.log.read_index()
-            show("read index", (time.perf_counter() - began) / 100 * 1e6, "us")
+async def lead(root: str, address: str) -> None:
+    """Print the join token, and measure when two managers have joined."""
+    async with trio.open_nursery() as nursery:
+        machine = Machine(Random(0), nursery, time.time_ns)
+        drivers = replace(simulated_drivers(machine, Gate(), Faults(Random(0))), peers=TlsNetwork())
+        engine = Engine(DaemonConfig(data_root=root), drivers, HOST_PROFILE, SystemClock(), SystemEntropy())
+        async with engine.running():
+            swarm = engine._reactors.swarm
+            await swarm.init(init_request(InitBody(listen_addr=address, advertise_addr=address)), CAUSE)
+            print(swarm.manager.open(swarm.manager.cluster.manager_token).decode(), flush=True)
+            while len(swarm.manager.log.node.configuration.voters) < 3:
+                await trio.sleep(1)
+            await writers(swarm.manager, 1, 500)
+            await writers(swarm.manager, 64, 12_800)
+        nursery.cancel_scope.cancel()
+
+
+def main() -> None:
+    with running_hosts(3) as hosts:
+        first, *others = hosts.engines
+        root, address = first.root / "leader", hosts.address(first)
+        root.mkdir()
+        command = ["nsenter", f"--net=/run/netns/{first.name}", sys.executable, "-m", __spec__.name, root, address]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as leader:
+            token = leader.stdout.readline().strip()
+            for engine in others:
+                engine.cli("swarm", "join", "--token", token, address)
+            print(leader.stdout.read(), end="")
 
 
 if __name__ == "__main__":
-    trio.run(main, int(sys.argv[1]) if len(sys.argv) > 1 else 3)
+    trio.run(lead, *sys.argv[1:]) if sys.argv[1:] else main()

@@ -11,13 +11,13 @@ import statistics
 import threading
 import time
 from collections.abc import Callable
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 
 from tests.support.engine import Engine
 from tests.support.swarm import Hosts, running_hosts
 
-WRITES, WRITERS = 200, 16
+WRITES, WRITERS, ENDS = 200, 16, 5
 _names = count()
 
 
@@ -36,12 +36,12 @@ def main() -> None:
             show(f"write on the {name}, median", statistics.median(times))
             show(f"write on the {name}, 90th of 100", statistics.quantiles(times, n=10)[-1])
         print(f"{WRITERS} writers on the leader: {many(first):.0f} writes/s")
-        show("without a leader after kill -9", outage(hosts, first.kill, second))
-        first.start()
-        leader = hosts.leader(third)
-        other = next(engine for engine in hosts.engines if engine is not leader)
-        show("without a leader after an orderly stop", outage(hosts, leader.stop, other))
-        show("leave by force", timed(lambda: other.post("/swarm/leave?force=1")))
+        for words, end in (("kill -9", Engine.kill), ("an orderly stop", Engine.stop)):
+            times = sorted(outage(hosts, end) for _ in range(ENDS))
+            print(
+                f"longest wait of a client after {words} of the leader:", *(f"{one * 1000:.0f}" for one in times), "ms"
+            )
+        show("leave by force", timed(lambda: third.post("/swarm/leave?force=1")))
 
 
 def write(engine: Engine) -> None:
@@ -64,16 +64,20 @@ def many(engine: Engine) -> float:
     return WRITERS * (WRITES // 4) / (time.monotonic() - began)
 
 
-def outage(hosts: Hosts, end: Callable[[], object], other: Engine) -> float:
-    """The time from the end of the leader to the next write of another manager."""
-    ending = threading.Thread(target=end)
-    began = time.monotonic()
+def outage(hosts: Hosts, end: Callable[[Engine], object]) -> float:
+    """End the leader while a client writes on another manager. Return the longest time between two of its writes."""
+    leader = hosts.leader()
+    other = next(engine for engine in hosts.engines if engine is not leader)
+    ending, written = threading.Thread(target=end, args=(leader,)), [time.monotonic()]
     ending.start()
-    time.sleep(0.01)
-    write(other)
-    took = time.monotonic() - began
-    ending.join()
-    return took
+    afterwards = 0
+    while afterwards < 3:
+        if other.request("POST", "/configs/create", {"Name": f"c{next(_names)}", "Data": "eA=="})[0] == 201:
+            written.append(time.monotonic())
+            afterwards += not ending.is_alive()
+    leader.start()
+    write(leader)
+    return max(later - earlier for earlier, later in pairwise(written))
 
 
 def timed(work: Callable[[], object]) -> float:

@@ -2,32 +2,43 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import http.client
+import json
 import os
 import random
 import secrets
 import shutil
-import sqlite3
 import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from replay.verify import verify
 from tests.support.engine import Engine
-from tests.support.swarm import Hosts, nodes, running_hosts
+from tests.support.swarm import Hosts, running_hosts
 
 pytestmark = pytest.mark.root
-KILLS = int(os.environ.get("ISHMAEL_SWARM_KILLS", "3"))
-"""The number of killed leaders, and of network partitions."""
+KILLS = int(os.environ.get("ISHMAEL_SWARM_KILLS", "2"))
+"""The number of killed leaders."""
+PARTITIONS = max(2, KILLS // 5)
+DESCRIPTORS_PER_PEER = 8
+"""Connections for Raft, calls and sessions, in both directions."""
 
 
-@pytest.fixture(scope="module")
-def managers() -> Iterator[Hosts]:
-    with running_hosts(3) as hosts:
-        hosts.make_swarm(3)
+@pytest.fixture(scope="module", params=[3, 5], ids=["three", "five"])
+def managers(request: pytest.FixtureRequest) -> Iterator[Hosts]:
+    """They seal their history often, so that one that was away needs a snapshot."""
+    with running_hosts(request.param) as hosts:
+        hosts.make_swarm(request.param)
+        swarm = hosts[0].json("/swarm")
+        spec = {**swarm["Spec"], "Raft": {"SnapshotInterval": 100, "LogEntriesForSlowFollowers": 5}}
+        hosts[0].post(f"/swarm/update?version={swarm['Version']['Index']}", spec)
         yield hosts
 
 
@@ -58,12 +69,12 @@ class Writers:
             name, count = f"{self._prefix}-{number}-{count}", count + 1
             try:
                 status, _ = engine.request("POST", "/configs/create", {"Name": name, "Data": "eA=="})
-            except OSError:
+            except (OSError, http.client.HTTPException):
                 self._ended.wait(0.1)  # its engine is dead
                 continue
             if status == 201:
                 self.acknowledged.add(name)
-            self._ended.wait(0.01)
+            self._ended.wait(0.01 * len(self._engines))
 
     def wait_for_more(self, count: int = 10) -> None:
         """Wait until clients can write again."""
@@ -73,29 +84,37 @@ class Writers:
             time.sleep(0.02)
 
 
-def seals(engine: Engine) -> dict[int, bytes]:
-    """The seals of the cluster's log, by position."""
-    path = engine.data_root / "cluster/events.db"
-    connection = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
-    try:
-        return dict(connection.execute("SELECT last, seal FROM chain"))
-    finally:
-        connection.close()
+def leader_of(hosts: Hosts) -> Engine:
+    def known() -> Engine | None:
+        with contextlib.suppress(AssertionError):
+            return hosts.leader()
+        return None
+
+    return hosts[0].wait_for(known, 60)
 
 
 def check(hosts: Hosts, acknowledged: set[str]) -> None:
+    """All managers have all acknowledged writes, whole logs with one position and seal, and no stray connections."""
+
+    def has_all(engine: Engine) -> bool:
+        status, body = engine.request("GET", "/configs")
+        return status == 200 and acknowledged <= {config["Spec"]["Name"] for config in json.loads(body)}
+
+    def connections(engine: Engine) -> int:
+        lines = Path(f"/proc/{engine.process.pid}/net/tcp").read_text().splitlines()[1:]
+        return sum(1 for line in lines if line.split()[9] != "0")  # those that a process holds
+
+    def heads() -> set[tuple[int, str]]:
+        found = [verify(engine.data_root / "cluster/events.db") for engine in hosts.engines]
+        assert [one.findings for one in found] == [()] * len(found)
+        return {(one.position, one.seal) for one in found}
+
     for engine in hosts.engines:
-        engine.wait_for(lambda engine=engine: len(nodes(engine)) == 3, 60)
-        names = {config["Spec"]["Name"] for config in engine.json("/configs")}
-        assert acknowledged <= names, f"lost: {sorted(acknowledged - names)[:9]}"
-    for engine in hosts.engines:
-        engine.stop()
-    logs = [seals(engine) for engine in hosts.engines]
-    common = min(max(log) for log in logs)
-    assert common >= len(acknowledged)
-    assert len({log[common] for log in logs if common in log}) == 1, "the logs differ"
-    for engine in hosts.engines:
-        engine.start()
+        engine.wait_for(partial(has_all, engine), 60)
+        engine.wait_for(lambda engine=engine: connections(engine) <= DESCRIPTORS_PER_PEER * len(hosts.engines), 60)
+        assert "Traceback" not in engine.last_words()
+    hosts[0].wait_for(lambda: len(heads()) == 1, 60)
+    print(f"{len(acknowledged)} acknowledged writes; heads: {heads()}")
 
 
 def test_no_acknowledged_write_is_lost_with_the_leader(managers: Hosts) -> None:
@@ -103,7 +122,7 @@ def test_no_acknowledged_write_is_lost_with_the_leader(managers: Hosts) -> None:
     with Writers(managers) as writers:
         for _ in range(KILLS):
             writers.wait_for_more()
-            leader = managers.leader()
+            leader = leader_of(managers)
             leader.kill()
             writers.wait_for_more()
             leader.start()
@@ -119,7 +138,15 @@ def test_a_manager_without_room_holds_up_nobody(managers: Hosts) -> None:
             with ballast.open("wb", buffering=0) as file, contextlib.suppress(OSError):
                 while file.write(bytes(1 << 16)):
                     pass
-            writers.wait_for_more(100)
+            for _ in range(12):  # more than the write-ahead log has room for
+                large = {"Name": secrets.token_hex(8), "Data": base64.b64encode(bytes(900_000)).decode()}
+                others[0].wait_for(
+                    lambda large=large: others[0].request("POST", "/configs/create", large)[0] in (201, 409)
+                )
+                if "no space left" in full.json("/info")["Swarm"]["Error"]:
+                    break
+            full.wait_for(lambda: "no space left" in full.json("/info")["Swarm"]["Error"], 60)
+            writers.wait_for_more()
             ballast.unlink()
             writers.wait_for_more()
         check(managers, writers.acknowledged)
@@ -127,13 +154,13 @@ def test_a_manager_without_room_holds_up_nobody(managers: Hosts) -> None:
 
 @contextlib.contextmanager
 def small_disk(engine: Engine) -> Iterator[Path]:
-    """Puts a manager's cluster log on a disk of 4 MiB during the block. Yields the path of a file that can fill the
+    """Puts a manager's cluster log on a disk of 64 MiB during the block. Yields the path of a file that can fill the
     disk."""
     folder = engine.data_root / "cluster"
     engine.stop()
     aside = folder.rename(folder.with_name("aside"))
     folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "small", str(folder)], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "small", str(folder)], check=True)
     shutil.copytree(aside, folder, dirs_exist_ok=True)
     engine.start()
     try:
@@ -149,13 +176,13 @@ def small_disk(engine: Engine) -> Iterator[Path]:
 
 
 def test_no_acknowledged_write_is_lost_by_partitions(managers: Hosts) -> None:
-    """SWM-19."""
+    """SWM-19: the leader and a minority with it are cut off, in both directions or in one."""
     draw = random.Random(7)
     with Writers(managers) as writers:
-        for _ in range(KILLS):
+        for number in range(PARTITIONS):
             writers.wait_for_more()
-            cut = draw.choice(managers.engines)
-            managers.cut(cut)
-            time.sleep(draw.uniform(0, 3))
-            managers.mend(cut)
+            leader = leader_of(managers)
+            others = [engine for engine in managers.engines if engine is not leader]
+            with managers.partition(leader, *draw.sample(others, len(others) // 2 - 1), one_way=bool(number % 2)):
+                writers.wait_for_more(20)
     check(managers, writers.acknowledged)

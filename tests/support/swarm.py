@@ -45,6 +45,19 @@ class Hosts:
     def mend(self, engine: Engine) -> None:
         self._on_switch("ip", "link", "set", f"port{self.engines.index(engine) + 1}", "up")
 
+    @contextlib.contextmanager
+    def partition(self, *side: Engine, one_way: bool = False) -> Iterator[None]:
+        """Drop all packets between some hosts and the others, by nftables. one_way: only those to these hosts."""
+        others = [engine for engine in self.engines if engine not in side]
+        deaf = dict.fromkeys(side, others) | ({} if one_way else dict.fromkeys(others, side))
+        with contextlib.ExitStack() as mend:
+            for engine, senders in deaf.items():
+                rule = f"ip saddr {{ {', '.join(map(self.address, senders))} }} drop"
+                chain = f"chain input {{ type filter hook input priority -10; {rule}; }}"
+                engine.in_namespace("nft", f"table ip partition {{ {chain}; }}")
+                mend.callback(engine.in_namespace, "nft", "delete table ip partition")
+            yield
+
     def _on_switch(self, *command: str) -> None:
         _run("ip", "netns", "exec", self.switch, *command)
 
