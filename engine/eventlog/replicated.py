@@ -31,6 +31,7 @@ from engine.eventlog.recorder import LogRecorder
 from engine.projections.base import Projection
 from engine.raft.messages import NOBODY, Change, ChangeKind, PeerID
 from engine.raft.node import Node, NotLeading, OutcomeUnknown
+from engine.raft.notices import LazyNotices
 from engine.raft.ready import Options
 from engine.raft.snapshots import Compaction, Piece, PieceRequest, Snapshots
 from engine.raft.storage import ClusterRecorder
@@ -148,6 +149,7 @@ class ClusterLog:
     ) -> None:
         self.id = me.id
         self._me = me
+        self._transport = LazyNotices(me.transport)
         self._calls: dict[trio.CancelScope, None] = {}
         self._stopped = False
         self._types = {f"{each.name}.{command.__name__}": command for each in deciders for command in each.commands}
@@ -173,7 +175,7 @@ class ClusterLog:
             self.id,
             recorder,
             file,
-            self._me.transport,
+            self._transport,
             self.application,
             draw=self._me.draw,
             options=self._me.options,
@@ -187,6 +189,7 @@ class ClusterLog:
         async with self.application.running():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.node.run, name="raft node")
+                nursery.start_soon(self._transport.run, name="raft notices")
                 nursery.start_soon(self._snapshots.run, name="raft snapshots")
                 try:
                     yield self
@@ -350,6 +353,7 @@ class ClusterLog:
             return _Reply(leads=False, refusal=error.message)
         except PortError as error:
             return _Reply(refusal=error.message, fault=error.fault)
+        self._transport.flush()
         first = committed.recorded[0].position if committed.recorded else 0
         return _Reply(first=first, position=committed.position)
 

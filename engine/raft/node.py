@@ -368,7 +368,9 @@ class Node:
         if ready.messages:
             self._transport.send([self._sealed(message) for message in ready.messages])
             # The network comes first, so that other disks work at the same time as this one
-            await trio.lowlevel.checkpoint()
+            if ready.must_sync:
+                await trio.lowlevel.checkpoint()
+                await trio.lowlevel.checkpoint()  # tasks of one turn run in any order
         self._hard_state = ready.hard_state or self._hard_state
         if ready.entries or ready.committed:
             self._quiet_ticks = 0

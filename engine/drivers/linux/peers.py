@@ -14,6 +14,7 @@ import trio
 
 from engine.accepting import accept_forever
 from engine.bulkhead import Bulkhead
+from engine.drivers.linux.tls_socket import TlsSocket
 from engine.drivers.ports.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
 from engine.errors import Fault, PortError
 
@@ -57,19 +58,23 @@ class Handshakes:
 
     async def secure(self, stream: trio.SocketStream, credentials: Credentials) -> Channel:
         """Closes the stream if the handshake fails. Raises PeerGone."""
+        owner: trio.abc.Stream = stream
         try:
             if self._last is None or self._last[0] != credentials:
                 self._last = credentials, _context(credentials, server=self._server)
-            secure = trio.SSLStream(stream, self._last[1], server_side=self._server, https_compatible=True)
+            local, remote = stream.socket.getsockname()[0], stream.socket.getpeername()[0]
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(LOST_S * 1000))
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_S)
+            with socket.socket(fileno=stream.socket.detach()) as plain:
+                plain.setblocking(False)
+                wrapped = self._last[1].wrap_socket(plain, server_side=self._server, do_handshake_on_connect=False)
+            owner = secure = TlsSocket(wrapped)
             await secure.do_handshake()
-            certificate = secure.getpeercert(binary_form=True) or b""
-            return Channel(secure, certificate, stream.socket.getsockname()[0], stream.socket.getpeername()[0])
+            return Channel(secure, wrapped.getpeercert(binary_form=True) or b"", local, remote)
         except BaseException as error:
-            await trio.aclose_forcefully(stream)
+            await trio.aclose_forcefully(owner)
             if isinstance(error, trio.BrokenResourceError | OSError):
                 cause = error.__cause__ or error
                 hint = CLOCKS if getattr(cause, "verify_code", 0) in UNTIMELY else ""

@@ -84,7 +84,7 @@ class ClusterNews:
         in the log, because these streams are short."""
         decider = DECIDERS[recorded.kind]
         before = after = decider.initial(recorded.key)
-        for each in self._log.application.history(recorded.stream):
+        for each in self._log.application.history(recorded.stream) if recorded.version > 1 else (recorded,):
             before, after = after, decider.evolve(after, each.event)
             if each.version >= recorded.version:
                 break
