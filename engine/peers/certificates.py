@@ -50,7 +50,7 @@ class Identity(NamedTuple):
 
 
 class Root(NamedTuple):
-    """key: PEM, the private key."""
+    """key: the private key, PEM; empty if only an external CA has it."""
 
     trust: TrustRoot
     key: bytes
@@ -84,18 +84,21 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
         raise BadCertificate("if a signing CA key is provided, the signing CA cert must also be provided")
     try:
         read = x509.load_pem_x509_certificates(certificate.encode())
-        private = serialization.load_pem_private_key(key.encode(), None)
+        private = serialization.load_pem_private_key(key.encode(), None) if key else None
+        trust = _trust(read[0])
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise BadCertificate("could not parse the desired CA certificate") from error
     if len(read) != 1:
         raise BadCertificate("the desired CA certificate cannot contain multiple certificates")
+    if read[0].not_valid_after_utc < now + datetime.timedelta(days=ROOT_DAYS_MIN):
+        raise BadCertificate("CA certificate expires too soon")
+    if private is None:
+        return Root(trust, b"")
     if not isinstance(private, ec.EllipticCurvePrivateKey):
         raise BadCertificate("the key of the desired CA certificate must be one of an elliptic curve")
     if _public(private.public_key()) != _public(cast(ec.EllipticCurvePublicKey, read[0].public_key())):
         raise BadCertificate("certificate key mismatch")
-    if read[0].not_valid_after_utc < now + datetime.timedelta(days=ROOT_DAYS_MIN):
-        raise BadCertificate("CA certificate expires too soon")
-    return Root(_trust(read[0]), _pem(private))
+    return Root(trust, _pem(private))
 
 
 def cross_signed(old: Root, new: TrustRoot) -> str:
@@ -129,10 +132,12 @@ def new_key() -> bytes:
     return _pem(ec.generate_private_key(ec.SECP256R1()))
 
 
-def request_of(key: bytes) -> bytes:
-    """Return a request for a certificate (PEM). The signer determines its contents."""
+def request_of(key: bytes, like: str = "") -> bytes:
+    """Return a request for a certificate (PEM). The signer determines its contents. like: a certificate whose
+    subject is asked for."""
+    subject = x509.load_pem_x509_certificate(like.encode()).subject if like else x509.Name([])
     private = cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(key, None))
-    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
+    builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
     return builder.sign(private, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
@@ -153,7 +158,7 @@ def sign(
         if not asked.is_signature_valid:
             raise BadCertificate("the certificate request is not signed by its key")
         public_key = asked.public_key()
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm) as error:
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise BadCertificate(f"this is no certificate request: {error}") from error
     if not isinstance(public_key, ec.EllipticCurvePublicKey):
         raise BadCertificate("the key of a certificate request must be one of an elliptic curve")
@@ -189,6 +194,32 @@ def sign(
         .sign(signing_key, hashes.SHA256())
     )
     return certificate.public_bytes(Encoding.PEM)
+
+
+def check_request(request: bytes) -> None:
+    """Check a node's request before an external CA sees it. Raises BadCertificate if it asks for any name or
+    extension, which that CA might grant."""
+    try:
+        asked = x509.load_pem_x509_csr(request)
+        plain = request.isascii() and request.count(b"-----BEGIN") == 1 and not asked.subject and not asked.attributes
+    except (ValueError, x509.InvalidVersion) as error:
+        raise BadCertificate(f"this is no certificate request: {error}") from error
+    if not plain:
+        raise BadCertificate("a certificate request must not ask for names or extensions")
+
+
+def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
+    """Return the first certificate (PEM) of an external CA's reply. Raises BadCertificate unless the root has signed it
+    for the request's key."""
+    try:
+        signed = x509.load_pem_x509_certificate(certificate.encode())
+        signed.verify_directly_issued_by(x509.load_pem_x509_certificate(root.encode()))
+        fits = signed.public_key() == x509.load_pem_x509_csr(request).public_key()
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+        raise BadCertificate("its reply is no certificate of the swarm's root") from error
+    if not fits:
+        raise BadCertificate("its certificate is for another key")
+    return signed.public_bytes(Encoding.PEM)
 
 
 def identity_of(certificate: bytes) -> Identity:

@@ -5,10 +5,12 @@ Source, also of the messages: moby daemon/cluster/listen_addr.go, listen_addr_li
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -192,6 +194,15 @@ def split_address(text: str, port: int) -> tuple[str, int]:
     if given > 65535:
         raise Rejected(Reason.INVALID, f"invalid port in address {text}")
     return match["six"] or match["host"] or ANY_ADDRESS, given
+
+
+def ca_address(url: str) -> tuple[str, int, str]:
+    """Return the host, the port and the request target of an external CA. Raises Rejected INVALID."""
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme == "https" and parts.hostname and re.fullmatch(r"[!-~]+", url):
+            return parts.hostname, parts.port or 443, (parts.path or "/") + (parts.query and f"?{parts.query}")
+    raise Rejected(Reason.INVALID, f"the URL of an external CA must be https://host[:port]/path, and not {url!r}")
 
 
 def is_address(text: str) -> bool:

@@ -51,7 +51,7 @@ def test_a_root_that_a_user_brings_is_checked() -> None:
         ("", key, "the signing CA cert must also be provided"),
         (pem, other.key.decode(), "certificate key mismatch"),
         (pem + other.trust.certificate, key, "cannot contain multiple certificates"),
-        (pem, "", "could not parse"),
+        (pem, "rubbish", "could not parse"),
         ("rubbish", key, "could not parse"),
     ):
         with pytest.raises(BadCertificate, match=words):

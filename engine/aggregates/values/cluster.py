@@ -98,6 +98,14 @@ class Availability(enum.Enum):
     DRAIN = "drain"
 
 
+class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
+    """A server with CFSSL's API that signs for the managers. certificate: its root, PEM; "" for the current one."""
+
+    url: str
+    certificate: str = ""
+    options: Mapping[str, str] = {}
+
+
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a cluster; the defaults are those of a new cluster. Times in ns. snapshot_interval: the events
     in one sealed segment. slow_follower_entries: the newest entries that stay unsealed. The other Raft settings are
@@ -114,6 +122,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     certificate_expiry_ns: int = 90 * 24 * HOUR_NS
     force_rotate: int = 0
     autolock: bool = False
+    external_cas: tuple[ExternalCA, ...] = ()
 
     def check(self) -> None:
         """Raises Rejected with swarmkit's messages (manager/controlapi/cluster.go). 0 means the default."""
@@ -136,7 +145,8 @@ class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
     root signed by the previous one, PEM, for nodes that do not trust this one yet."""
 
     trust: TrustRoot
-    key: EncryptedValue
+    key: EncryptedValue | None
+    """None if only an external CA has it."""
     cross: str = ""
 
 

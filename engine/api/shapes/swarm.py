@@ -14,9 +14,9 @@ import msgspec
 from engine.aggregates.cluster import ClusterState
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.node import NodeState
-from engine.aggregates.values.cluster import Availability, ClusterSpec, TrustRoot
+from engine.aggregates.values.cluster import Availability, ClusterSpec, ExternalCA, TrustRoot
 from engine.api.shapes.times import rfc3339_nano
-from engine.planning.swarm import AddressWishes, InitSwarm, JoinSwarm, LocalState, SigningRoot, SwarmStatus
+from engine.planning.swarm import AddressWishes, InitSwarm, JoinSwarm, LocalState, SigningRoot, SwarmStatus, ca_address
 
 CLUSTER_NAME = "default"
 TWO_MANAGERS = """WARNING: Running Swarm in a two-manager configuration. This configuration provides
@@ -41,9 +41,23 @@ class Dispatcher(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     heartbeat_period: int = 0
 
 
+class ExternalCABody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    protocol: str = ""
+    url: str = msgspec.field(default="", name="URL")
+    options: Mapping[str, str] | None = None
+    certificate: str | None = msgspec.field(default=None, name="CACert")
+
+    def checked(self) -> ExternalCA:
+        """Raises Rejected."""
+        if self.protocol.lower() != "cfssl":
+            raise Rejected(Reason.INVALID, f'invalid protocol: "{self.protocol}"')
+        ca_address(self.url)
+        return ExternalCA(url=self.url, certificate=self.certificate or "", options=dict(self.options or {}))
+
+
 class CAConfig(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     node_cert_expiry: int = 0
-    external_certificate_authorities: Sequence[Any] | None = msgspec.field(default=None, name="ExternalCAs")
+    external_certificate_authorities: Sequence[ExternalCABody] | None = msgspec.field(default=None, name="ExternalCAs")
     signing_certificate: str = msgspec.field(default="", name="SigningCACert")
     signing_key: str = msgspec.field(default="", name="SigningCAKey")
     force_rotate: int = 0
@@ -112,9 +126,6 @@ def cluster_spec(body: SpecBody, base: ClusterSpec) -> ClusterSpec:
     Raises Rejected."""
     if body.name not in ("", CLUSTER_NAME):
         raise Rejected(Reason.INVALID, 'swarm spec must be named "default"')
-    if body.ca_config.external_certificate_authorities:
-        words = "external certificate authorities: not supported by this engine (not implemented)"
-        raise Rejected(Reason.NOT_IMPLEMENTED, words)
     history, old_snapshots = body.orchestration.task_history_retention_limit, body.raft.keep_old_snapshots
     return ClusterSpec(
         labels=dict(body.labels or {}),
@@ -126,6 +137,7 @@ def cluster_spec(body: SpecBody, base: ClusterSpec) -> ClusterSpec:
         election_tick=body.raft.election_tick or base.election_tick,
         heartbeat_period_ns=body.dispatcher.heartbeat_period or base.heartbeat_period_ns,
         certificate_expiry_ns=body.ca_config.node_cert_expiry or base.certificate_expiry_ns,
+        external_cas=tuple(each.checked() for each in body.ca_config.external_certificate_authorities or ()),
         force_rotate=body.ca_config.force_rotate,
         autolock=body.encryption_config.auto_lock_managers,
     )
@@ -212,6 +224,11 @@ def meta(version: int, created_at: int, updated_at: int) -> dict[str, Any]:
 
 
 def _spec(spec: ClusterSpec) -> dict[str, Any]:
+    signers = [
+        ExternalCABody(protocol="cfssl", url=one.url, options=one.options, certificate=one.certificate)
+        for one in spec.external_cas
+    ]
+    external = {"ExternalCAs": msgspec.to_builtins(signers)} if signers else {}
     return {
         "Name": CLUSTER_NAME,
         "Labels": dict(spec.labels),
@@ -224,7 +241,7 @@ def _spec(spec: ClusterSpec) -> dict[str, Any]:
             "HeartbeatTick": spec.heartbeat_tick,
         },
         "Dispatcher": {"HeartbeatPeriod": spec.heartbeat_period_ns},
-        "CAConfig": {"NodeCertExpiry": spec.certificate_expiry_ns, "ForceRotate": spec.force_rotate},
+        "CAConfig": {"NodeCertExpiry": spec.certificate_expiry_ns, "ForceRotate": spec.force_rotate, **external},
         "TaskDefaults": {},
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     }

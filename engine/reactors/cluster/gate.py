@@ -169,7 +169,7 @@ class Gate:
         if peer:
             commands = (AddManager(cluster_id=manager.cluster_id, node_id=node_id), admit)
         try:
-            certificate = manager.sign(node_id, peer, asked.request)
+            certificate = await manager.authority.sign(node_id, peer, asked.request)
             await manager.execute(*commands, cause=Cause(actor=f"node:{node_id}", correlation="join"))
         except Rejected as error:
             return Refused(error.message, code="InvalidArgument")

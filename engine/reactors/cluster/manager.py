@@ -8,6 +8,7 @@ not know: how this node joins and leaves the cluster (service.py), and changes b
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -21,7 +22,7 @@ from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.membership import SELF, MembershipState
 from engine.aggregates.node import STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
-from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID, Role
+from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.bulkhead import run_forever
 from engine.errors import PortError
@@ -41,8 +42,9 @@ from engine.raft.snapshots import Compaction
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster import ids
 from engine.reactors.cluster.agent import Agent
+from engine.reactors.cluster.authority import Authority
 from engine.reactors.cluster.gate import Gate
-from engine.reactors.cluster.identity import NodeIdentity, utc
+from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
 from engine.reactors.cluster.sessions import Sessions
@@ -51,9 +53,11 @@ from engine.reactors.cluster.settings import Settings
 READ_S = 2.0
 """How long a read waits until a majority confirms that it is current. Afterwards this manager's own state is
 returned."""
-RENEWAL_CHECK_S = 600.0
+RENEWAL_CHECK_S = 30.0
 LEADERLESS_S = 2.0
 GOODBYE_S = 0.5
+
+logger = logging.getLogger("ishmael.swarm")
 
 
 class Manager:
@@ -96,6 +100,7 @@ class Manager:
             clock=context.clock,
             projections=self.views.all(),
         )
+        self.authority = Authority(self, context.ports.peers)
         self.settings = Settings(self)
         self.sessions = Sessions(self)
         self.duties = LeaderDuties(self)
@@ -311,8 +316,11 @@ class Manager:
         identity, term = self.identity, self.log.node.term
         await identity.take(self.cluster.trusted)
         if identity.is_due:
-            certificate = self.certificate_for(self.node_id, certificates.request_of(identity.keys.node))
-            await identity.take(identity.keys.roots, certificate)
+            try:
+                certificate = await self.authority.renew(self.node_id, certificates.request_of(identity.keys.node))
+                await identity.take(identity.keys.roots, certificate)
+            except PortError as error:
+                logger.warning("this node's certificate is not renewed yet: %s", error.message)
         ready = self.readiness()
         if (own.status, own.description) != (NodeStatus.READY, ready.description):
             await self.log.execute(ready, cause=_cause("node"), term=term)
@@ -332,35 +340,6 @@ class Manager:
             manager_token=self.settings.new_token(root),
         )
         await self.log.execute(end, cause=_cause("root rotation"), term=term)
-
-    def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
-        """Return a new certificate (PEM) for a node of this cluster. Raises PortError."""
-        node = self.views.nodes.get(node_id)
-        if node is None:
-            raise PortError("sign a certificate", f"node {node_id} is not part of this swarm")
-        return self.sign(node_id, node.peer, request)
-
-    def sign(self, node_id: NodeID, peer: int, request: bytes) -> bytes:
-        """peer: 0 for a worker. Raises PortError for an invalid request."""
-        state = self.cluster
-        root = state.signing_root
-        assert root is not None, "a cluster has a root"
-        expiry_ns = state.spec.certificate_expiry_ns or ClusterSpec().certificate_expiry_ns
-        signing = certificates.Root(root.trust, self.open(root.key))
-        try:
-            certificate = certificates.sign(
-                signing,
-                request,
-                node_id=node_id,
-                role=Role.MANAGER if peer else Role.WORKER,
-                peer=peer,
-                cluster_id=self.cluster_id,
-                now=utc(self.now_ns()),
-                expiry_s=expiry_ns / 1e9,
-            )
-        except certificates.BadCertificate as error:
-            raise PortError("sign a certificate", str(error)) from error
-        return certificate + root.cross.encode()
 
 
 async def _cancel_after(wait: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:

@@ -74,6 +74,7 @@ JOIN_LATE = (
     "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the"
     ' "docker info" command to see the current swarm status of your node.'
 )
+NO_ROOT_KEY = "a new swarm needs the key of its root: afterwards, use `docker swarm ca --rotate --external-ca`"
 JOIN_S = 20.0
 STOP_S = 5.0
 RESTART_S = 5.0
@@ -354,6 +355,8 @@ class SwarmService:
             root = certificates.root_of(brought.certificate, brought.key, now)
         except certificates.BadCertificate as error:
             raise Rejected(Reason.INVALID, str(error)) from error
+        if not root.key:
+            raise Rejected(Reason.INVALID, NO_ROOT_KEY)
         keys = first_keys(self._context.entropy, root, joined.node_id, joined.cluster_id, now)
         membership = MembershipState(
             cluster_id=joined.cluster_id, node_id=joined.node_id, peer=joined.peer, addresses=joined.addresses

@@ -7,6 +7,7 @@ know: how connections are opened, and which nodes become managers (leader.py).
 from __future__ import annotations
 
 import contextlib
+import logging
 from typing import TYPE_CHECKING
 
 import trio
@@ -23,6 +24,7 @@ from engine.raft.messages import PeerID
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
 
+logger = logging.getLogger("ishmael.swarm")
 MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
 WATCH_S = 1.0
@@ -33,6 +35,7 @@ class Sessions:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
         self._heard: dict[NodeID, float] = {}
+        self._last_warning = ""
 
     @property
     def period_s(self) -> float:
@@ -56,6 +59,7 @@ class Sessions:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(session.listen, nursery.cancel_scope)
             nursery.start_soon(session.follow)
+            nursery.start_soon(session.renew)
             nursery.start_soon(self._end_with_leadership, nursery.cancel_scope)
             await session.command()
             nursery.cancel_scope.cancel()
@@ -66,9 +70,15 @@ class Sessions:
             await node.changed.wait()
         scope.cancel()
 
-    def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
-        """Raises PortError."""
-        return self._manager.certificate_for(node_id, request)
+    async def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
+        """Return b"" if none can be signed now. The node stays ready, and asks again."""
+        try:
+            return await self._manager.authority.renew(node_id, request)
+        except PortError as error:
+            if error.message != self._last_warning:
+                logger.warning("the certificate of node %s is not renewed yet: %s", node_id, error.message)
+            self._last_warning = error.message
+            return b""
 
     @property
     def position(self) -> int:
@@ -141,7 +151,8 @@ class _Session:
         self._sessions = sessions
         self._node_id = node_id
         self._frames = frames
-        self._certificate = b""
+        self._request = self._certificate = b""
+        self._requested = trio.Event()
         self._unanswered = False
         self._position = sessions.position
         self._wake = trio.Event()
@@ -151,11 +162,20 @@ class _Session:
         while True:
             report = await self._frames.receive(REPORT)
             if report.request:
-                self._certificate = self._sessions.certificate_for(self._node_id, report.request)
+                self._request = report.request
+                self._requested.set()
             self._unanswered = True
             self._wake.set()
             if await self._sessions.take(self._node_id, report):
                 scope.cancel()
+
+    async def renew(self) -> None:
+        """Sign beside the heartbeats, because an external CA may be slow."""
+        while True:
+            await self._requested.wait()
+            self._requested = trio.Event()
+            self._certificate = await self._sessions.certificate_for(self._node_id, self._request)
+            self._wake.set()
 
     async def follow(self) -> None:
         """Look at the orders again after each change of the cluster or a node."""

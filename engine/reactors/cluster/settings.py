@@ -16,7 +16,6 @@ from engine.aggregates.values.sealed import EncryptedValue
 from engine.eventlog.cluster_keys import KEY_BYTES, readable
 from engine.peers import certificates
 from engine.planning.swarm import InitSwarm, Rotations, SigningRoot, address_pools, data_path_port
-from engine.reactors.cluster.identity import utc
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -65,9 +64,7 @@ class Settings:
         them."""
         manager = self._manager
         state = manager.cluster
-        next_root = None
-        if signing_root.certificate or signing_root.key or spec.force_rotate != state.spec.force_rotate:
-            next_root = self._new_root(signing_root)
+        next_root = await manager.authority.next_root(signing_root, spec)
         command = UpdateCluster(
             cluster_id=state.id,
             at=manager.now_ns(),
@@ -107,14 +104,3 @@ class Settings:
         assert root is not None, "a cluster has a root"
         random = self._manager.random(certificates.SECRET_BYTES)
         return self._manager.seal(certificates.join_token(root.trust.certificate, random).encode())
-
-    def _new_root(self, given: SigningRoot) -> RootCertificate:
-        manager = self._manager
-        old = manager.cluster.root
-        assert old is not None, "a cluster has a root"
-        try:
-            root = certificates.root_of(given.certificate, given.key, utc(manager.now_ns()))
-        except certificates.BadCertificate as error:
-            raise refused("InvalidArgument", str(error)) from error
-        cross = certificates.cross_signed(certificates.Root(old.trust, manager.open(old.key)), root.trust)
-        return RootCertificate(trust=root.trust, key=manager.seal(root.key), cross=cross)

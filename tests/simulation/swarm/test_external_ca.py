@@ -1,0 +1,112 @@
+"""An external CA signs for a swarm whose managers do not have the root's key (SWM-07)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import AsyncIterator, Callable
+from random import Random
+
+import pytest
+import trio
+
+from engine.aggregates.values.cluster import Role
+from engine.drivers.ports.peers import Caller, Credentials, PeerGone
+from engine.errors import PortError
+from engine.peers import certificates
+from engine.reactors.cluster.identity import utc
+from tests.simulation.drivers.peers import SimulatedPeers
+from tests.simulation.faults import SimulatedClock
+from tests.simulation.swarm.swarm import Refused, Swarm, must
+from tests.simulation.swarm.test_stories import given
+
+NOW, ADDRESS = utc(SimulatedClock.BEGAN_NS), "10.9.0.99"
+ROOT, NEXT = certificates.new_root(NOW), certificates.new_root(NOW)
+
+
+class Cfssl:
+    """damage: changes each response."""
+
+    damage: Callable[[bytes], bytes] = bytes
+
+    def __init__(self) -> None:
+        key = certificates.new_key()
+        own = self._sign(certificates.request_of(key), {"CN": "ca", "names": [{"O": "ca"}], "SerialNumber": "0"})
+        self._credentials = Credentials((), key, own)
+
+    @staticmethod
+    def _sign(request: bytes, subject: dict) -> bytes:
+        peer = int(subject["SerialNumber"])
+        return certificates.sign(
+            ROOT, request, node_id=subject["CN"], role=Role.MANAGER if peer else Role.WORKER, peer=peer,
+            cluster_id=subject["names"][0]["O"], now=NOW, expiry_s=86400,
+        )  # fmt: skip
+
+    async def answer(self, caller: Caller) -> None:
+        with contextlib.suppress(PeerGone, ValueError):  # the manager has hung up
+            async with (await caller.handshake(self._credentials)).stream as stream:
+                asked = json.loads((await stream.receive_some()).partition(b"\r\n\r\n")[2])
+                if "extensions" in asked:
+                    signed = certificates.cross_signed(ROOT, NEXT.trust)
+                else:
+                    signed = self._sign(asked["certificate_request"].encode(), asked["subject"]).decode()
+                body = json.dumps({"success": True, "result": {"certificate": signed}})
+                await stream.send_all(self.damage(f"HTTP/1.0 200 OK\r\n\r\n{body}".encode()))
+
+
+@contextlib.asynccontextmanager
+async def cfssl(swarm: Swarm) -> AsyncIterator[Cfssl]:
+    server, listener = Cfssl(), await SimulatedPeers(swarm.switch, ADDRESS, SimulatedClock()).listen(ADDRESS, 443)
+    async with contextlib.aclosing(listener), trio.open_nursery() as nursery:
+        nursery.start_soon(listener.serve, lambda caller: nursery.start_soon(server.answer, caller))
+        yield server
+        nursery.cancel_scope.cancel()
+
+
+async def configure(swarm: Swarm, **fields: object) -> None:
+    cluster = await must(swarm.leader, "GET", "/swarm")
+    cluster["Spec"]["CAConfig"].update(fields)
+    await must(swarm.leader, "POST", f"/swarm/update?version={cluster['Version']['Index']}", cluster["Spec"])
+    await swarm.come_to_rest()
+
+
+async def go_external(swarm: Swarm) -> None:
+    external = {"Protocol": "cfssl", "URL": f"https://{ADDRESS}/api/v1/cfssl/sign", "CACert": ROOT.trust.certificate}
+    await configure(swarm, SigningCACert=ROOT.trust.certificate, ExternalCAs=[external])
+
+
+@given(2, others=1)
+async def test_a_swarm_rotates_to_an_external_ca_and_back(swarm: Swarm) -> None:
+    first, second, new = swarm.hosts
+    with pytest.raises(Refused, match=r"400 .* reachable external CA corresponding to the desired"):
+        await go_external(swarm)
+    async with cfssl(swarm):
+        await go_external(swarm)
+    assert (first.manager.cluster.root.key, second.manager.identity.trust) == (None, ROOT.trust)
+    with pytest.raises(Refused, match="no external CA has signed"):
+        await swarm.join(new, "Manager", second)
+    with pytest.raises(Refused, match="corresponding to the current"):
+        await configure(swarm, ExternalCAs=[])
+    async with cfssl(swarm):
+        await swarm.join(new, "Manager", second)
+        await configure(swarm, SigningCACert=NEXT.trust.certificate, SigningCAKey=NEXT.key.decode(), ExternalCAs=[])
+    assert (new.manager.identity.trust, len(await must(new, "GET", "/nodes"))) == (NEXT.trust, 3)
+
+
+@given(1)
+async def test_no_reply_and_no_request_is_more_than_an_error(swarm: Swarm) -> None:
+    draw, key, authority = Random(7), certificates.new_key(), swarm.leader.manager.authority
+
+    def damage(data: bytes) -> bytes:
+        at = draw.randrange(draw.choice((70, len(data))))
+        return data[:at] + draw.choice((b"A", b"[" * 5000, draw.randbytes(1))) + data[at + 1 :] * draw.randrange(2)
+
+    async with cfssl(swarm) as server:
+        await go_external(swarm)
+        with pytest.raises(PortError, match="must not ask for names"):
+            await authority.sign("n", 0, certificates.request_of(key, like=ROOT.trust.certificate))
+        server.damage = damage
+        for _ in range(200):
+            with contextlib.suppress(PortError):
+                signed = await authority.sign("n", 0, certificates.request_of(key))
+                assert certificates.signer_of(signed, [ROOT.trust.certificate]) == ROOT.trust
