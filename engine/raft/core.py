@@ -81,9 +81,9 @@ class Raft:
         self._election_elapsed = self._heartbeat_elapsed = 0
         self._votes: dict[PeerID, bool] = {}
         self._pending_change = 0  # the index of the last membership change, which may not be applied yet
-        self._left_leading = False
-        """Whether this member committed its own removal, and has not heard from a leader since: others may not know of
-        it."""
+        self._needed_without_vote = False
+        """Whether this member is no voter, but others may not know that, and may need its log for an election. It ends
+        when a leader is heard."""
         self._restored: Snapshot | None = None
         self._messages: list[AnyMessage] = []
         self._messages_after: list[AnyMessage] = []
@@ -134,7 +134,7 @@ class Raft:
         if self._election_elapsed >= self.options.election_ticks:
             self._election_elapsed = 0
             self.transferee = NOBODY
-            if self._left_leading:
+            if self._needed_without_vote and not self._is_voter:
                 self._become_follower(self.term, NOBODY)  # by now the others know
             elif self.options.check_quorum:
                 if not self.members.heard_majority():
@@ -304,7 +304,7 @@ class Raft:
     def _may_campaign(self) -> bool:
         # A member that was removed while it was the leader may have the only log with its removal. With pre-votes it
         # does not disturb another leader.
-        return (self._is_voter or (self._left_leading and self.options.pre_vote)) and self._restored is None
+        return (self._is_voter or (self._needed_without_vote and self.options.pre_vote)) and self._restored is None
 
     @property
     def _has_unapplied_change(self) -> bool:
@@ -397,7 +397,10 @@ class Raft:
     def _on_vote_request(self, request: VoteRequest) -> None:
         free = self.vote == request.sender or (not self.vote and not self.leader)
         ahead = request.pre and request.term > self.term
-        granted = (free or ahead) and self.log.is_up_to_date(request.last_index, request.last_term)
+        complete = self.log.is_up_to_date(request.last_index, request.last_term)
+        granted = (free or ahead) and complete
+        if not complete and not self._is_voter and request.sender in self.configuration.voters:
+            self._needed_without_vote = True  # also after a restart: the candidate cannot win without this member
         if granted and not request.pre:
             self._election_elapsed = 0
             self.vote = request.sender
@@ -426,7 +429,7 @@ class Raft:
             self._become_follower(message.term, message.sender)
         self._election_elapsed = 0
         self.leader = message.sender
-        self._left_leading = False
+        self._needed_without_vote = False
         match message:
             case Append():
                 self._on_append(message)
@@ -560,7 +563,7 @@ class Raft:
             return
         if not self._is_voter:
             if self.options.step_down_on_removal:
-                self._left_leading = True
+                self._needed_without_vote = True
                 self._become_follower(self.term, NOBODY)
             return
         self.members.send_entries(if_empty=self._commit())

@@ -280,7 +280,7 @@ class Simulation:
         assert raft is not None
         if self.random.random() < 0.5:
             raft.log.release(state.applied)
-        elif state.applied > disk.snapshot.index and state.applied <= max(disk.entries, default=0):
+        elif raft.log.base < state.applied <= max(disk.entries, default=0):
             snapshot = Snapshot(state.applied, state.term, raft.configuration, state.value.encode())
             raft.log.snapshot = disk.snapshot = snapshot
             for index in [index for index in disk.entries if index <= state.applied]:
@@ -300,7 +300,8 @@ class Simulation:
         assert self.leaders.setdefault(raft.term, raft.id) == raft.id, f"two leaders in term {raft.term}"
         for index in range(max(raft.log.base, 1), max(self.truth) + 1):
             # A late vote may still elect a leader of an old term, which need not have entries committed in later terms.
-            if self.known_in.get(index, 0) < raft.term:
+            # An entry that a member found committed at its start may not have been applied by any yet.
+            if index in self.truth and self.known_in.get(index, 0) < raft.term:
                 assert raft.log.term(index) == self.truth[index].term, f"the leader lacks {index}, which is committed"
 
     # -- clients -------------------------------------------------------------------------------------------------------

@@ -8,6 +8,16 @@ from tests.raft.linearizable import NEVER, Operation, is_linearizable
 from tests.raft.simulation import run
 
 SEEDS = 1000
+FOUND = {
+    "no leader after one had committed its own removal and was restarted": (16993, 60761, 87491, 95260, 96462),
+    "the simulation compacted a log while a snapshot was being installed": (35235, 51235, 54759, 65318),
+    "the checker looked for an entry that nobody had applied": (33191,),
+}
+
+
+@pytest.mark.parametrize("fault", FOUND)
+def test_seeds_that_once_failed_pass(fault: str) -> None:
+    assert [one for one in map(run, FOUND[fault]) if one.wrong] == []
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 100))
