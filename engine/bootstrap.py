@@ -6,6 +6,7 @@ engine from the drivers, daemon/process.py handles signals, and daemon/host_read
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import signal
@@ -68,6 +69,9 @@ from engine.reactors.host_profile import HostProfile
 
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
+
+if TYPE_CHECKING:
+    from engine.drivers.ports.swarm import SwarmDrivers
 
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
@@ -275,11 +279,20 @@ def _drivers(
         plugin_files=LinuxPluginFiles(storage.places, storage.workers, config.exec_root),
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
+        swarm=functools.cache(partial(_swarm_drivers, config, networking, id_map)),
         begin=begin,
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),
     )
+
+
+def _swarm_drivers(config: DaemonConfig, networking: LinuxNetworking, id_map: IdMap | None) -> SwarmDrivers:
+    from engine.drivers.linux.memory_files import LinuxMemoryFiles
+    from engine.drivers.ports.swarm import SwarmDrivers
+
+    engine_id = roots.engine_id(config.data_root, SystemEntropy())
+    return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, engine_id, id_map))
 
 
 def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) -> LinuxNetworking:

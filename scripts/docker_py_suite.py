@@ -47,6 +47,7 @@ OTHERS = (
 )  # fmt: skip
 SWARM = (
     "api_config_test", "api_secret_test", "api_swarm_test", "models_nodes_test", "models_swarm_test",
+    "api_service_test", "models_services_test",
 )  # fmt: skip
 PEOPLE = b"root:x:0:0:root:/root:/bin/sh\npostgres:x:70:70::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"
 GROUPS = b"root:x:0:root\nadm:x:4:root\nftp:x:21:\npostgres:x:70:\nusers:x:100:\nnogroup:x:65534:\n"

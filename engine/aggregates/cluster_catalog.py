@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from engine.aggregates import service, swarm_network, task
 from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, NAME, NODE, SECRET
 from engine.aggregates.decider import Decider
+
+SERVICE = service.DECIDER
+SWARM_NETWORK = swarm_network.DECIDER
+TASK = task.DECIDER
 
 CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
     CLUSTER,
@@ -13,6 +18,9 @@ CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
     NAME,
     NODE,
     SECRET,
+    SERVICE,
+    SWARM_NETWORK,
+    TASK,
 )
 
 EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *CLUSTER_DECIDERS)))

@@ -21,6 +21,7 @@ class NameKind(enum.Enum):
     IMAGE = "image"
     SECRET = "secret"  # noqa: S105 - the word, not a password
     CONFIG = "config"
+    SERVICE = "service"
 
 
 class NameCommand(Command, frozen=True, kw_only=True):
@@ -105,6 +106,9 @@ def _taken(command: ReserveName, owner: str) -> str:
             return f"network with name {command.name} already exists"
         case NameKind.IMAGE:
             return f"{command.name} is already the name of image {short(owner)}"
+        case NameKind.SERVICE:
+            words = f"name conflicts with an existing object: service {command.name} already exists"
+            return f"rpc error: code = AlreadyExists desc = {words}"
         case NameKind.SECRET | NameKind.CONFIG:
             return f"rpc error: code = AlreadyExists desc = {command.kind.value} {command.name} already exists"
         case _:

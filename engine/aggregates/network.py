@@ -17,7 +17,7 @@ from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
 from engine.aggregates.values.bridge_options import default_gateway
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
-from engine.aggregates.values.network_drivers import BRIDGE, DOCKERS, NetworkDriver
+from engine.aggregates.values.network_drivers import BRIDGE, DOCKERS, GATEWAY_NETWORK, OVERLAY, NetworkDriver
 from engine.aggregates.values.subnet import Pool, mac_address, next_address
 
 
@@ -33,7 +33,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     """The settings of a network. driver: bridge, macvlan, ipvlan, host, null or another. driver_facts: the record of
     another one. ipam_driver, options: Docker's names. config_only: the network only holds settings for other networks;
     its pools stay as requested, and no subnet is chosen. config_from: the name of the network that these settings were
-    copied from, or ""."""
+    copied from, or "". of_swarm: this node's copy of a network of its cluster. ingress: that of the routing mesh."""
 
     name: str
     driver: str
@@ -49,6 +49,12 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     config_only: bool = False
     config_from: str = ""
     driver_facts: NetworkDriver | None = None
+    of_swarm: bool = False
+    ingress: bool = False
+
+    @property
+    def scope(self) -> str:
+        return "swarm" if self.of_swarm else self.driver_record.scope
 
     @property
     def driver_record(self) -> NetworkDriver:
@@ -213,7 +219,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def user_defined(self) -> bool:
         """Whether a user created the network. Container names are resolved only on such networks."""
-        return not self.predefined
+        return not self.predefined and self.settings.name != GATEWAY_NETWORK
 
 
 def initial(key: str) -> NetworkState:
@@ -221,6 +227,8 @@ def initial(key: str) -> NetworkState:
 
 
 def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
+    if isinstance(event, NetworkCreateRequested) and _returns(state, event.settings):
+        state = initial(state.network_id)
     row = TRANSITIONS.get((state.status, type(event)))
     assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
     status = row[0]
@@ -252,6 +260,11 @@ def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
             assert_never(event)
 
 
+def _returns(state: NetworkState, settings: NetworkSettings) -> bool:
+    """Whether the stream begins anew: a node makes its copy of a cluster's network whenever it needs it."""
+    return settings.of_swarm and state.status in (NetworkStatus.REMOVED, NetworkStatus.FAILED)
+
+
 def _addresses(state: NetworkState, endpoint: Endpoint) -> list[str]:
     """The endpoint's address in each pool, in the pools' order."""
     return [endpoint.ipv6_address if ":" in pool.subnet else endpoint.ipv4_address for pool in state.settings.pools]
@@ -273,7 +286,7 @@ NetworkCommands = (
 def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
     match command:
         case CreateNetwork():
-            if state.status is not NetworkStatus.ABSENT:
+            if state.status is not NetworkStatus.ABSENT and not _returns(state, command.settings):
                 return ()
             request = NetworkCreateRequested(at=command.at, settings=command.settings, predefined=command.predefined)
             return (request,)
@@ -315,6 +328,9 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         raise Rejected(Reason.FORBIDDEN, "cannot create endpoint on configuration-only network")
     if command.container_id in state.endpoints:
         return ()
+    if state.settings.driver == OVERLAY.name and not command.address:
+        words = "the container has no address of the swarm: disconnect it, and connect it again"
+        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.settings.name}: {words}")
     if (command.address or command.ipv6_address) and state.predefined:
         raise Rejected(Reason.INVALID, "user specified IP address is supported on user defined networks only")
     taken = frozenset(
@@ -334,6 +350,8 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         address = next_address(pool, taken, wanted, state.cursors.get(pool.subnet, ""))
         prefix_length = int(pool.subnet.partition("/")[2])
         gateway = default_gateway(pool) if state.settings.driver == BRIDGE.name else pool.gateway
+        if state.settings.driver == OVERLAY.name:
+            gateway = ""
         if six:
             endpoint = replace(endpoint, ipv6_address=address, ipv6_prefix_length=prefix_length, ipv6_gateway=gateway)
         else:

@@ -69,6 +69,13 @@ class ReportManager(NodeCommand, frozen=True, kw_only=True):
     address: str = ""
 
 
+class NumberNode(NodeCommand, frozen=True, kw_only=True):
+    """Give a node its number in the routing mesh, unless it has one."""
+
+    at: int
+    number: int
+
+
 class RemoveNode(NodeCommand, frozen=True, kw_only=True):
     """force: remove the node even if it is ready. A manager must be demoted first."""
 
@@ -110,12 +117,18 @@ class NodeManagerChanged(Event, frozen=True, kw_only=True):
     address: str = ""
 
 
+class NodeNumbered(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "node.numbered"
+    at: int
+    number: int
+
+
 class NodeRemoved(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "node.removed"
     at: int
 
 
-NodeEvent = NodeAdmitted | NodeUpdated | NodeReady | NodeWentDown | NodeManagerChanged | NodeRemoved
+NodeEvent = NodeAdmitted | NodeUpdated | NodeReady | NodeWentDown | NodeManagerChanged | NodeNumbered | NodeRemoved
 
 
 class NodeStatus(enum.Enum):
@@ -140,7 +153,11 @@ TRANSITIONS: dict[tuple[NodeStatus, type[Event]], tuple[NodeStatus, str]] = {
     (NodeStatus.DOWN, NodeRemoved): (NodeStatus.REMOVED, "user"),
 }
 LIVING = frozenset({NodeStatus.UNKNOWN, NodeStatus.READY, NodeStatus.DOWN})
-UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {NodeUpdated: LIVING, NodeManagerChanged: LIVING}
+UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {
+    NodeUpdated: LIVING,
+    NodeManagerChanged: LIVING,
+    NodeNumbered: LIVING,
+}
 
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
@@ -159,6 +176,9 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     description: NodeDescription = NodeDescription()
     address: str = ""
     message: str = ""
+    down_at: int = 0
+    number: int = 0
+    """In the routing mesh; 0 until the cluster has a service."""
 
     @property
     def name(self) -> str:
@@ -181,7 +201,9 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
         case NodeReady():
             return replace(now, description=event.description, address=event.address, message="")
         case NodeWentDown():
-            return replace(now, message=event.message)
+            return replace(now, message=event.message, down_at=event.at)
+        case NodeNumbered():
+            return replace(now, number=event.number)
         case NodeManagerChanged():
             former = state.former_peers if state.peer in (0, event.peer) else (*state.former_peers, state.peer)
             return replace(now, peer=event.peer, former_peers=former, manager_address=event.address)
@@ -191,7 +213,7 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
             assert_never(event)
 
 
-NodeCommands = AdmitNode | UpdateNode | ReportNodeReady | ReportNodeDown | ReportManager | RemoveNode
+NodeCommands = AdmitNode | UpdateNode | ReportNodeReady | ReportNodeDown | ReportManager | NumberNode | RemoveNode
 
 
 def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
@@ -217,6 +239,8 @@ def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
             if (state.peer, state.manager_address) == (command.peer, command.address):
                 return ()
             return (NodeManagerChanged(at=command.at, peer=command.peer, address=command.address),)
+        case NumberNode():
+            return () if state.number else (NodeNumbered(at=command.at, number=command.number),)
         case RemoveNode():
             return _remove(state, command)
         case _:

@@ -7,9 +7,9 @@ implementations. daemon/engine.py creates the record.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import trio
 
@@ -23,6 +23,7 @@ from engine.aggregates.node import NodeState
 from engine.aggregates.plugin import PluginState
 from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.aggregates.values.commit import CommitRequest
+from engine.aggregates.values.config import EndpointConfig
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.health import HealthResult
 from engine.aggregates.values.ids import Digest, ImageID
@@ -37,6 +38,7 @@ from engine.clock import Clock
 from engine.config.daemon import DaemonConfig
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import Host
+from engine.drivers.ports.logs import LogEntry, LogQuery
 from engine.drivers.ports.registry import Credentials
 from engine.entropy import Entropy
 from engine.eventlog.archive.store import Archive
@@ -48,8 +50,10 @@ from engine.planning.image_requests import ImportRequest, LoadRequest, PullReque
 from engine.planning.plugin_requests import PluginPull
 from engine.planning.swarm import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
 from engine.planning.transactions import EphemeralRange
-from engine.projections.cluster import ClusterViews
 from engine.projections.views import Views
+
+if TYPE_CHECKING:  # loaded only by a manager
+    from engine.projections.cluster import ClusterViews
 
 S = TypeVar("S")
 
@@ -264,6 +268,14 @@ class SwarmManager(Protocol):
         """Bring the views to what is committed anywhere. Return False if no majority answers."""
         ...
 
+    async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...
+
+    def read_logs(
+        self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery
+    ) -> AsyncGenerator[list[LogEntry]]:
+        """Yield the lines of a service's tasks, or of one, from all nodes. Raises PortError if some are missing."""
+        ...
+
     def seal(self, value: bytes) -> EncryptedValue: ...
 
     def open(self, sealed: EncryptedValue) -> bytes: ...
@@ -292,6 +304,14 @@ class SwarmSettings(Protocol):
     async def update_node(self, node: NodeState, version: int, spec: NodeSpec, cause: Cause) -> None: ...
 
 
+class SwarmGuests(Protocol):
+    """Plain containers on the cluster's networks (engine/reactors/services/guests.py)."""
+
+    def attaching(
+        self, container_id: str, network: str, config: EndpointConfig
+    ) -> AbstractAsyncContextManager[dict[str, EndpointConfig]]: ...
+
+
 class Swarm(Protocol):
     """This node's part in a cluster (engine/reactors/cluster/service.py). Verbs raise Rejected in Docker's words."""
 
@@ -302,6 +322,9 @@ class Swarm(Protocol):
     def manager(self) -> SwarmManager:
         """Raises Rejected UNAVAILABLE where this node is none."""
         ...
+
+    @property
+    def guests(self) -> SwarmGuests | None: ...
 
     async def init(self, request: InitSwarm, cause: Cause) -> NodeID: ...
 

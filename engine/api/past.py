@@ -79,6 +79,7 @@ class Past:
         return dataclasses.replace(
             self._context,
             views=views,
+            swarm=None,
             clock=_Stopped(time_ns),
             vault=cast(Any, _Forgiving(self._context.vault)),
             recent_health=lambda state: state.health.log,

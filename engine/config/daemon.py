@@ -105,6 +105,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     live_restore: bool = True
     shutdown_timeout_s: int = 15
     labels: tuple[str, ...] = ()
+    node_generic_resources: tuple[str, ...] = ()
 
     tls: bool | None = None
     """None allows tcp listeners without TLS on loopback addresses only."""
@@ -201,6 +202,7 @@ def validate(config: DaemonConfig) -> DaemonConfig:
             raise ConfigError(f"not an absolute path: {path}")
     _validate_container_defaults(config)
     _validate_labels(config.labels)
+    offered_resources(config.node_generic_resources)
     for host in config.hosts:
         split_host(host)
     if config.metrics_addr:
@@ -251,6 +253,19 @@ def split_host(host: str) -> tuple[str, str]:
     if scheme == "fd":
         return scheme, address
     raise ConfigError(f"invalid bind address ({without_password(host)}): unsupported proto")
+
+
+def offered_resources(given: tuple[str, ...]) -> dict[str, int]:
+    """Return `{"SSD": 2}` for `SSD=2`, and `{"GPU=a": 1}` for `GPU=a`. Raises ConfigError."""
+    found = {}
+    for text in given:
+        kind, _, value = text.partition("=")
+        if not kind or not value or value.startswith("-"):
+            raise ConfigError(
+                f"could not parse GenericResource: incorrect term {text}, missing '=' or malformed expression"
+            )
+        found.update({kind: int(value)} if re.fullmatch(r"[0-9]{1,18}", value) else {text: 1})
+    return found
 
 
 def _validate_labels(labels: tuple[str, ...]) -> None:

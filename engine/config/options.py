@@ -162,6 +162,12 @@ OPTIONS: tuple[Option, ...] = (
     _have("log-level", Kind.TEXT, "debug, info, warn, error or fatal", short="l"),
     _have("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
     _have("shutdown-timeout", Kind.NUMBER, "seconds to wait for containers to stop", field="shutdown_timeout_s"),
+    _have(
+        "node-generic-resource",
+        Kind.LIST,
+        "a resource that tasks can reserve on this node: KIND=NUMBER or KIND=NAME",
+        key="node-generic-resources",
+    ),
     _have("label", Kind.LIST, "key=value labels of the engine", key="labels"),
     _have("registry-mirror", Kind.LIST, "mirrors of Docker Hub", key="registry-mirrors"),
     _have("insecure-registry", Kind.LIST, "registries without verified TLS", key="insecure-registries"),
@@ -246,7 +252,6 @@ OPTIONS: tuple[Option, ...] = (
         key="features",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "only a swarm has a control plane network"),
-    _accept("node-generic-resource", Kind.LIST, "only a swarm uses them", key="node-generic-resources"),
     _accept("raw-logs", Kind.BOOLEAN, "the engine's log always has full timestamps and no colours"),
     _accept(
         "storage-opt",

@@ -22,15 +22,17 @@ from engine.aggregates.daemon import ReportReloaded
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.cluster import NodeDescription
 from engine.aggregates.values.drift import Outcome
+from engine.aggregates.values.ids import ContainerID
 from engine.api.context import ApiContext
 from engine.api.front import authorization, create_app
 from engine.api.http.app import EngineApp
 from engine.api.http.versions import ENGINE_VERSION
+from engine.api.operations.create_container import NewContainer, erased_on_failure
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
 from engine.bulkhead import run_forever
 from engine.clock import Clock
-from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
+from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
 from engine.daemon.chronicle import Chronicle
 from engine.daemon.reactors import Reactors
@@ -41,6 +43,7 @@ from engine.errors import LogDamaged
 from engine.eventlog.application import Application
 from engine.eventlog.vault import Vault
 from engine.monitoring.service import start_tracing, start_webhooks
+from engine.planning.containers import Request
 from engine.projections.containers import Containers
 from engine.projections.events_feed import EventsFeed
 from engine.projections.execs import Execs
@@ -152,7 +155,7 @@ class Engine:
             config=self.config,
             engine_id=engine_id(self.config.data_root, self._entropy),
         )
-        self._reactors = Reactors(self.reactor_context, self._describe_node)
+        self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container)
 
     async def examine(self) -> tuple[Outcome, ...]:
         """Compare the log of a stopped engine with the machine. Changes nothing."""
@@ -197,6 +200,10 @@ class Engine:
         log = Path(config.data_root) / "events.db"
         await Keeper(self.reactor_context.application, log, policy, self._clock).run()
 
+    async def _create_container(self, container_id: ContainerID, name: str, request: Request, cause: Cause) -> None:
+        async with erased_on_failure(self._context, container_id):
+            await NewContainer(self._context).create(container_id, name, request, cause)
+
     def _describe_node(self) -> NodeDescription:
         """Return the description of this engine for its cluster."""
         facts = self._drivers.host.facts()
@@ -211,6 +218,7 @@ class Engine:
             nano_cpus=facts.cpus * 10**9,
             memory_bytes=facts.memory_bytes,
             engine_version=ENGINE_VERSION,
+            generic_resources=offered_resources(self.config.node_generic_resources),
             engine_labels=dict(label.partition("=")[::2] for label in self.config.labels),
             plugins=tuple((kind, name) for kind, names in drivers.items() for name in names),
         )

@@ -19,6 +19,7 @@ from engine.drivers.ports.runtime import Exit
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.standby import Builder
 from engine.reactors.cluster.service import SwarmService
+from engine.reactors.cluster.task_support import ContainerMaker, TaskSupport
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.service import ContainerService
 from engine.reactors.containers.volume_mounts import VolumeMounts
@@ -43,8 +44,10 @@ class Reactor(Protocol):
 class Reactors:
     """See the module. `start` runs them."""
 
-    def __init__(self, context: ReactorContext, describe_node: Callable[[], NodeDescription]) -> None:
-        """describe_node: see `SwarmService`."""
+    def __init__(
+        self, context: ReactorContext, describe_node: Callable[[], NodeDescription], create: ContainerMaker
+    ) -> None:
+        """describe_node, create: see `TaskSupport`."""
         self._context = context
         self.mounts = VolumeMounts(context)
         self.images = Images(context)
@@ -56,7 +59,8 @@ class Reactors:
         self.networks = NetworkService(context, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerService(context, network, self.mounts, self._other_ended)
-        self.swarm = SwarmService(context, Path(context.config.data_root), context.ports.networks, describe_node)
+        support = TaskSupport(create=create, images=self.images, network=network, describe=describe_node)
+        self.swarm = SwarmService(context, Path(context.config.data_root), context.ports.networks, support)
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,

@@ -10,6 +10,9 @@ small, and each wait has a deadline. Does not know how a response is decided.
 | `RaftHello` | a manager | lists of Raft's messages, one way |
 | `CallsHello` | a manager | `Call` one way, `Answer` the other, in any order |
 | `SessionHello` | each node, to the leader | `Report` one way, `Orders` or `Heard` back; `Refused` names the leader |
+| `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
+| `LogsWanted` | a manager | nothing |
+| `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way, receipts the other |
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import trio
 
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import Availability, ClusterID, NodeDescription, NodeID
+from engine.drivers.ports.logs import LogQuery
 from engine.drivers.ports.peers import PeerGone as PeerGone
 from engine.raft.messages import AnyMessage, PeerID
 
@@ -117,6 +121,26 @@ class SessionHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
     history: str | None = None
 
 
+class TasksHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Asks for the sender's assignments."""
+
+
+class LogsWanted(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Asks nodes to send the logs of a service, or of one task, to the manager at the address."""
+
+    subscription: str
+    address: str
+    service_id: str
+    task_id: str
+    query: LogQuery
+    nodes: tuple[NodeID, ...] = ()
+    history: str = ""
+
+
+class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    subscription: str
+
+
 class Heard(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports."""
 
@@ -128,6 +152,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     address: str
     request: bytes = b""
     leaving: bool = False
+    has_left: bool = False
+    """With leaving: it has left the cluster, so its tasks need not wait for its return."""
 
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -151,7 +177,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):
     code: str = "Unavailable"
 
 
-FirstFrame = AskRoot | AskToJoin | RaftHello | CallsHello | SessionHello
+FirstFrame = AskRoot | AskToJoin | RaftHello | CallsHello | SessionHello | TasksHello | LogsWanted | LogsHello
 FIRST_FRAME: msgspec.msgpack.Decoder[FirstFrame] = msgspec.msgpack.Decoder(FirstFrame)
 ROOT_REPLY: msgspec.msgpack.Decoder[RootIs | Refused] = msgspec.msgpack.Decoder(RootIs | Refused)
 REFUSAL: msgspec.msgpack.Decoder[Refused] = msgspec.msgpack.Decoder(Refused)
@@ -216,4 +242,10 @@ class _translated:  # noqa: N801 - used like a function
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | OSError):
             cause = error.__cause__ or error
-            raise PeerGone(f"the connection has failed: {cause}") from error
+            raise PeerGone(f"the connection has failed: {cause}", _errno(error)) from error
+
+
+def _errno(error: BaseException | None) -> int:
+    while error is not None and not isinstance(error, OSError):
+        error = error.__cause__
+    return (error.errno or 0) if error is not None else 0

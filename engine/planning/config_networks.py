@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings
-from engine.api.shapes.networks import CreateNetworkBody, IPAMBody, IPAMConfigBody
+from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 
 DRIVER = "null"
 """The driver that moby reports for configuration networks."""

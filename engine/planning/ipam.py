@@ -31,14 +31,12 @@ from engine.aggregates.values.subnet import (
     parse_mac_address,
     unique_local_pool,
 )
-from engine.api.shapes.networks import CreateNetworkBody, IPAMBody, IPAMConfigBody
+from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 
 ENABLE_IPV4 = "com.docker.network.enable_ipv4"
 ENABLE_IPV6 = "com.docker.network.enable_ipv6"
 INTERFACE_NAME = re.compile(r"(?!\.{1,2}$)[^\s/:%*\"\\\x00-\x1f]{1,15}")
 """Names that the kernel accepts (net/core/dev.c, dev_valid_name) and that have no special meaning in nftables."""
-ELSEWHERE = frozenset({"overlay"})
-"""Drivers of dockerd that this engine does not have."""
 
 
 class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,9 +57,6 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
 def check_drivers(body: CreateNetworkBody, drivers: Mapping[str, NetworkDriver]) -> None:
     """Raises Rejected for network drivers and IPAM drivers that do not exist."""
     driver = body.driver or BRIDGE.name
-    if driver in ELSEWHERE:
-        words = f"network driver {driver}: not supported by this engine (not implemented)"
-        raise Rejected(Reason.NOT_IMPLEMENTED, words)
     if driver in drivers and not drivers[driver].has_interfaces:
         raise Rejected(Reason.FORBIDDEN, f'only one instance of "{driver}" network is allowed')
     if driver not in drivers:

@@ -10,15 +10,19 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.values.network_drivers import BRIDGE, DOCKERS, NetworkDriver
+from engine.aggregates.values.network_drivers import BRIDGE, DOCKERS, OVERLAY, NetworkDriver
 from engine.aggregates.values.subnet import AddressPool, Pool
-from engine.api.shapes import networks as shapes
 from engine.config.daemon import DaemonConfig
 from engine.planning import config_networks
 from engine.planning import ipam as subnets
+from engine.planning.network_requests import CreateNetworkBody, IPAMBody
 from engine.projections.networks import Networks
 
 PREDEFINED_NAMES = frozenset({"bridge", "host", "none", "default"})
+
+
+def is_for_swarm(body: CreateNetworkBody) -> bool:
+    return not body.config_only and (body.ingress or body.scope == "swarm" or body.driver == OVERLAY.name)
 
 
 class NewNetworks:
@@ -39,7 +43,7 @@ class NewNetworks:
         self._host_routes = tuple(host_routes)
         self._host_id = host_id
 
-    def check(self, body: shapes.CreateNetworkBody) -> None:
+    def check(self, body: CreateNetworkBody) -> None:
         """Make the checks that need no subnet. Raises Rejected."""
         if not body.name.strip():
             raise Rejected(Reason.INVALID, "invalid network name: name is empty")
@@ -48,11 +52,10 @@ class NewNetworks:
         if self._networks.named(body.name) is not None:
             raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
         config_networks.check(body)
-        if body.ingress or body.scope == "swarm":
-            words = "swarm networks: not supported by this engine (not implemented)"
-            raise Rejected(Reason.NOT_IMPLEMENTED, words)
+        if is_for_swarm(body):
+            raise Rejected(Reason.FORBIDDEN, "only a manager can create a network of a swarm")
 
-    def settings(self, body: shapes.CreateNetworkBody) -> NetworkSettings:
+    def settings(self, body: CreateNetworkBody) -> NetworkSettings:
         """Return the settings for a body that `check` accepted. Raises Rejected."""
         source = config_networks.source_of(body)
         if source:
@@ -64,7 +67,7 @@ class NewNetworks:
         defaults = {} if source else self._daemon.default_network_opts.get(body.driver or BRIDGE.name, {})
         options = {**defaults, **(body.options or {})}
         enable_ipv4, enable_ipv6 = subnets.families(body, options)
-        ipam = body.ipam or shapes.IPAMBody()
+        ipam = body.ipam or IPAMBody()
         pools = self._pools(ipam, body.config_only, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
         subnets.check_default_gateways(driver, pools, internal=body.internal)
         settings = NetworkSettings(
@@ -92,9 +95,7 @@ class NewNetworks:
             raise Rejected(Reason.NOT_FOUND, f'configuration network "{name}" does not exist')
         return found
 
-    def _pools(
-        self, ipam: shapes.IPAMBody, config_only: bool, *, enable_ipv4: bool, enable_ipv6: bool
-    ) -> tuple[Pool, ...]:
+    def _pools(self, ipam: IPAMBody, config_only: bool, *, enable_ipv4: bool, enable_ipv6: bool) -> tuple[Pool, ...]:
         if config_only:
             return subnets.asked_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
         configured = self._daemon.default_address_pools

@@ -23,6 +23,7 @@ from engine.aggregates.values.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest
 from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
+from engine.aggregates.values.network_drivers import OVERLAY
 from engine.aggregates.values.ports import port_requests
 from engine.aggregates.values.subnet import DEFAULT_NETWORK
 from engine.aggregates.values.sysctls import has_ipv6
@@ -93,8 +94,8 @@ def connect(
 
 def carrier(found: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
     """Return the network that carries a container's default route and published ports: by priority, then by name
-    (NET-22). An internal network is never chosen."""
-    outward = [each for each in found if not each[1].settings.internal]
+    (NET-22). An internal or overlay network is never chosen."""
+    outward = [each for each in found if not each[1].settings.internal and each[1].settings.driver != OVERLAY.name]
     ranked = sorted(outward, key=lambda each: (-each[0].config.gw_priority, each[1].settings.name))
     return ranked[0][1] if ranked else None
 

@@ -1,4 +1,4 @@
-"""The read models of a cluster's log: the cluster, its nodes, secrets and configs.
+"""The read models of a cluster's log: the cluster, its nodes, secrets, configs, services, tasks and networks.
 
 Objects are found as in Docker: by full id, then by name, then by id prefix.
 """
@@ -10,14 +10,18 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from engine.aggregates import cluster, config, node, secret
+from engine.aggregates import cluster, config, node, secret, service, swarm_network
 from engine.aggregates.cluster import ClusterState
 from engine.aggregates.config import ConfigState
 from engine.aggregates.decider import Decider, Reason, Rejected
 from engine.aggregates.node import NodeState
 from engine.aggregates.secret import SecretState
+from engine.aggregates.service import ServiceState
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.values.cluster import refused
 from engine.projections.base import Projection
 from engine.projections.states import States
+from engine.projections.tasks import TaskIndex
 
 S = TypeVar("S")
 
@@ -29,15 +33,22 @@ class Named(States[S]):
         super().__init__(decider, state_type)
         self.name_of = name_of
 
-    def find(self, reference: str) -> S:
+    def changed(self, key: str, before: S | None, after: S | None) -> None:
+        self.revision += 1
+
+    def find(self, reference: str, is_shown: Callable[[S], bool] = lambda _: True) -> S:
         """Raises Rejected NOT_FOUND, or INVALID if several objects have the name or the id prefix."""
         state = self.get(reference)
-        if state is not None:
+        if state is not None and is_shown(state):
             return state
-        kind = self._decider.name
-        found = [each for each in self if self.name_of(each) == reference]
+        kind = self._decider.name.removeprefix("swarm_")
+        found = [each for each in self if self.name_of(each) == reference and is_shown(each)]
         if not found and reference:
-            found = [state for key in self.keys() if key.startswith(reference) and (state := self.get(key)) is not None]
+            found = [
+                state
+                for key in self.keys()
+                if key.startswith(reference) and (state := self.get(key)) and is_shown(state)
+            ]
         if not found:
             raise Rejected(Reason.NOT_FOUND, f"{kind} {reference} not found")
         if len(found) > 1:
@@ -51,6 +62,9 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
     nodes: Named[NodeState]
     secrets: Named[SecretState]
     configs: Named[ConfigState]
+    services: Named[ServiceState]
+    tasks: TaskIndex
+    networks: Named[SwarmNetworkState]
 
     @classmethod
     def empty(cls) -> ClusterViews:
@@ -58,11 +72,22 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
             clusters=States(cluster.DECIDER, ClusterState),
             nodes=Named(node.DECIDER, NodeState, lambda state: state.name),
             secrets=Named(secret.DECIDER, SecretState, lambda state: state.name),
+            services=Named(service.DECIDER, ServiceState, lambda state: state.name),
+            tasks=TaskIndex(),
+            networks=Named(swarm_network.DECIDER, SwarmNetworkState, lambda state: state.name),
             configs=Named(config.DECIDER, ConfigState, lambda state: state.name),
         )
 
     def all(self) -> tuple[Projection, ...]:
-        return (self.clusters, self.nodes, self.secrets, self.configs)
+        return (self.clusters, self.nodes, self.secrets, self.configs, self.services, self.tasks, self.networks)
+
+    def check_unreferenced(self, kind: str, object_id: str, name: str) -> None:
+        """Check that no service uses a secret or config. Raises Rejected."""
+        present = (each for each in self.services if each.is_present)
+        users = [each.name for each in present if any(file.id == object_id for file in each.spec.container.references)]
+        if users:
+            words = f"is in use by the following service{'s' if len(users) > 1 else ''}: {', '.join(users)}"
+            raise refused("InvalidArgument", f"{kind} '{name}' {words}")
 
     @property
     def cluster(self) -> ClusterState | None:

@@ -15,9 +15,9 @@ from engine.aggregates.network import CreateNetwork, RemoveNetwork
 from engine.aggregates.values.endpoints import NetworkAttachment
 from engine.aggregates.values.ids import NetworkID, VolumeName
 from engine.aggregates.volume import CreateVolume, RemoveVolume
-from engine.api.shapes.networks import CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.config.daemon import DaemonConfig
 from engine.planning.ipam import check_connect
+from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.networks import NewNetworks
 from engine.planning.volumes import check_name
 from replay.fork import options

@@ -14,7 +14,21 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import build, config, image, membership, network, node, plugin, secret, transfer, volume
+from engine.aggregates import (
+    build,
+    config,
+    image,
+    membership,
+    network,
+    node,
+    plugin,
+    secret,
+    service,
+    swarm_network,
+    task,
+    transfer,
+    volume,
+)
 from engine.aggregates import exec as exec_
 from engine.aggregates.container import lifecycle as container
 from engine.aggregates.decider import Event
@@ -105,6 +119,24 @@ OTHERS = (
         transitions=secret.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="service",
+        transitions=service.TRANSITIONS,
+        begin=service.ServiceStatus.ABSENT,
+        ends=frozenset({service.ServiceStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="swarm_network",
+        transitions=swarm_network.TRANSITIONS,
+        begin=swarm_network.SwarmNetworkStatus.ABSENT,
+        ends=frozenset({swarm_network.SwarmNetworkStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="task",
+        transitions=task.TRANSITIONS,
+        begin=task.TaskStatus.ABSENT,
+        ends=frozenset({task.TaskStatus.REMOVED}),
     ),
     Lifecycle(
         name="transfer",

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.root
 OPERATIONS = tuple(
     operation
     for operation in spec.OPERATIONS
-    if operation.path.startswith(("/swarm", "/nodes", "/secrets", "/configs")) and operation.path != "/swarm/leave"
+    if operation.path.startswith(("/swarm", "/nodes", "/secrets", "/configs", "/services", "/tasks"))
+    and operation.path != "/swarm/leave"
 )
 NAMES = ("kept", "password")
 SEQUENCE = b"update out of sequence"

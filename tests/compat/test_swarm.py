@@ -183,7 +183,7 @@ def test_bad_requests_change_nothing(manager: Engine) -> None:
         ("POST", "/secrets/create", {"Name": "a", "Data": "%%"}, 400, "illegal base64"),
         ("GET", "/nodes?filters={%22role%22:[%22king%22]}", None, 500, "Invalid role filter: 'king'"),
         ("GET", "/secrets/nosuch", None, 404, "secret nosuch not found"),
-        ("GET", "/services", None, 501, "services: not supported"),
+        ("GET", "/services/none", None, 404, "service none not found"),
     ):
         answered, answer = manager.request(method, path, body)
         assert (answered, words in json.loads(answer)["message"]) == (status, True), (path, answer)

@@ -40,7 +40,15 @@ class Cable:
 
 async def test_a_driver_of_another_kind_connects_containers(namespace: None) -> None:
     async with open_world(NetworkingOptions(pool_size=1), (*NETWORK_DRIVERS, Cable())) as world:
-        assert sorted(world.networking.networks.drivers) == ["bridge", "cable", "host", "ipvlan", "macvlan", "null"]
+        assert sorted(world.networking.networks.drivers) == [
+            "bridge",
+            "cable",
+            "host",
+            "ipvlan",
+            "macvlan",
+            "null",
+            "overlay",
+        ]
         spec = await world.network(18, driver="cable", subnets=("172.18.0.0/24",), gateways=("172.18.0.1",))
         one = await world.container(spec, 2)
         await world.serve_tcp(one.netns_fd, 80)

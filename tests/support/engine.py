@@ -243,6 +243,8 @@ class Engine:
                 self.process = None  # the engine died because of a bug; another one cleans up
             if self.process is None:
                 self.start()
+            if (self.data_root / "cluster").exists():  # Its services would replace the containers.
+                self.request("POST", "/swarm/leave?force=1")
             ids = [row["Id"] for row in self.json("/containers/json?all=1")]
             for container_id in ids:
                 self.request("DELETE", f"/containers/{container_id}?force=1&v=1")

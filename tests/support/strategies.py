@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections.abc
 import enum
 import types
-from typing import Any, NewType, Union, get_args, get_origin
+from typing import Annotated, Any, NewType, Union, get_args, get_origin
 
 import msgspec
 from hypothesis import strategies as st
@@ -47,6 +47,8 @@ def structs(type_: type[msgspec.Struct]) -> st.SearchStrategy[Any]:
 def _composed(type_: Any, origin: Any, arguments: tuple[Any, ...]) -> st.SearchStrategy[Any]:
     if origin in (Union, types.UnionType):
         return st.one_of(*map(values, arguments))
+    if origin is Annotated and arguments[0] is int:
+        return st.integers(arguments[1].ge, arguments[1].le or 2**63 - 1)
     if origin in _MAPPINGS:
         return st.dictionaries(values(arguments[0]), values(arguments[1]), max_size=2)
     if origin is tuple and arguments[-1:] != (Ellipsis,):

@@ -167,7 +167,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's description of itself. plugins: (type, name). trust: the root certificate that it trusts."""
+    """A node's description of itself. plugins: (type, name). trust: the root certificate that it trusts.
+    data_address: for the traffic of containers. generic_resources: amounts by kind; a named one is `GPU=name`: 1."""
 
     hostname: str = ""
     architecture: str = ""
@@ -178,3 +179,5 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     engine_labels: Mapping[str, str] = {}
     plugins: tuple[tuple[str, str], ...] = ()
     trust: TrustRoot = TrustRoot()
+    data_address: str = ""
+    generic_resources: Mapping[str, int] = {}

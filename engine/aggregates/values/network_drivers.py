@@ -30,6 +30,21 @@ BRIDGE = NetworkDriver(name="bridge", publishes_ports=True)
 HOST = NetworkDriver(name="host", has_interfaces=False, own_mac=False)
 NULL = NetworkDriver(name="null", has_interfaces=False, own_mac=False)
 MACVLAN = NetworkDriver(name="macvlan", parent="dm-")
+OVERLAY = NetworkDriver(name="overlay", scope="swarm")
 IPVLAN = NetworkDriver(name="ipvlan", own_mac=False, parent="di-")
 
-DOCKERS: Mapping[str, NetworkDriver] = {each.name: each for each in (BRIDGE, HOST, NULL, MACVLAN, IPVLAN)}
+DOCKERS: Mapping[str, NetworkDriver] = {each.name: each for each in (BRIDGE, HOST, NULL, MACVLAN, IPVLAN, OVERLAY)}
+BRIDGED = frozenset({BRIDGE.name, OVERLAY.name})
+"""The drivers whose containers are ports of a bridge on the host."""
+
+GATEWAY_NETWORK = "docker_gwbridge"
+"""The bridge through which containers of overlay networks reach the outside, and the routing mesh reaches them."""
+OVERLAY_BRIDGE = "ob-"
+"""With a network's short id, the name of its bridge."""
+MTU_OPTION = "com.docker.network.driver.mtu"
+_VXLAN_BYTES = 50
+
+
+def overlay_mtu(options: Mapping[str, str]) -> int:
+    """Return the MTU inside an overlay network. Its option names the one between the nodes, as in moby."""
+    return int(options.get(MTU_OPTION, 1500)) - _VXLAN_BYTES

@@ -11,8 +11,9 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 
 CONTROL = frozenset("if else end range with define template block break continue".split())
+ACTIONS_MAX, ACTION_LENGTH_MAX = 4096, 4096
 _ACTION = re.compile(
-    r"""\{\{(?P<left>-\ )?(?P<body>(?:"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}).)*?)(?P<right>\ -)?\}\}""", re.DOTALL
+    r"""\{\{(?P<left>-\ )?(?P<body>(?>"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}).)*?)(?P<right>\ -)?\}\}""", re.DOTALL
 )
 _TOKEN = re.compile(
     r"""\s*(?:(?P<string>"(?:\\.|[^"\\])*"|`[^`]*`)|(?P<number>[+-]?\d+(?:\.\d+)?)|(?P<fields>(?:\.[A-Za-z_]\w*)+)"""
@@ -37,24 +38,35 @@ class Template:
         self._parse(text)
 
     def _parse(self, text: str) -> None:
-        position, trim = 0, False
-        for match in _ACTION.finditer(text):
+        position, trim, line, line_start = 0, False, 1, 0
+        while (start := text.find("{{", position)) >= 0 and (
+            match := _ACTION.match(text, start, start + ACTION_LENGTH_MAX)
+        ):
+            if len(self._parts) > 2 * ACTIONS_MAX:
+                raise self.complain(line, f"more than {ACTIONS_MAX} actions")
+            line += text.count("\n", position, start)
+            line_start = text.rfind("\n", position, start) + 1 or line_start
             before = text[position : match.start()]
             before = before.lstrip() if trim else before
             self._parts.append(before.rstrip() if match["left"] else before)
             position, trim = match.end(), bool(match["right"])
             if not match["body"].strip().startswith("/*"):
-                line = text.count("\n", 0, match.start()) + 1
-                column = match.start("body") - text.rfind("\n", 0, match.start()) - 1
-                self._parts.append(_Action(self, match["body"], line, column))
+                self._parts.append(_Action(self, match["body"], line, match.start("body") - line_start))
+            line += match["body"].count("\n")
         rest = text[position:]
         if "{{" in rest:
             raise TemplateError(f"template: {self._name}:{text.count(chr(10)) + 1}: unclosed action")
         self._parts.append(rest.lstrip() if trim else rest)
 
-    def execute(self, fields: Mapping[str, object]) -> str:
-        """Raises TemplateError for missing fields and failed calls."""
-        return "".join(part if isinstance(part, str) else printed(part.value(fields)) for part in self._parts)
+    def execute(self, fields: Mapping[str, object], length_max: int = 1 << 20) -> str:
+        """Raises TemplateError for missing fields, failed calls, and a result of more than length_max characters."""
+        pieces = []
+        for part in self._parts:
+            pieces.append(part if isinstance(part, str) else printed(part.value(fields)))
+            length_max -= len(pieces[-1])
+            if length_max < 0:
+                raise self.complain(1, "the result is too long")
+        return "".join(pieces)
 
     def complain(self, line: int, what: str) -> TemplateError:
         return TemplateError(f"template: {self._name}:{line}: {what}")

@@ -6,8 +6,8 @@ Owns the order of these steps. planning/containers.py makes the plan without I/O
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
 import msgspec
@@ -21,13 +21,15 @@ from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.image import ImageState
 from engine.aggregates.refusal import CREATE_CONTAINER, Refusal
 from engine.aggregates.values.config import ContainerConfig, HostConfig, NetworkingConfig
-from engine.aggregates.values.ids import VolumeName, short
+from engine.aggregates.values.ids import ContainerID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.platform import fallbacks
 from engine.aggregates.values.platform import parse as parse_platform
 from engine.api.context import ApiContext
 from engine.api.creation_networks import networks_as_meant
+from engine.api.http.versions import API_VERSION_MAX
 from engine.api.operations import create_versions, plugin_drivers
+from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
 from engine.errors import PortError
@@ -57,7 +59,6 @@ class Creation:
     def __init__(self, context: ApiContext, body: CreateBody, api_version: tuple[int, int], refusals: Refusals) -> None:
         self._refusals = refusals
         self._context = context
-        self._facts = context.facts
         self._body = body
         self._api_version = api_version
         self._warnings: list[str] = []
@@ -75,10 +76,53 @@ class Creation:
             raise
 
     async def _create(self, name: str, platform: str, cause: Cause) -> Created:
-        context = self._context
         if name:
             name = checked_name(name)
-        request = self._request()
+        request, container_id = self._request(), await self._context.vault.new_container_id()
+        async with erased_on_failure(self._context, container_id), AsyncExitStack() as stack:
+            request = await with_swarm_networks(self._context, stack, container_id, request)
+            created = await NewContainer(self._context, self._api_version).create(
+                container_id, name, request, cause, platform
+            )
+        return replace(created, warnings=(*self._warnings, *created.warnings))
+
+    def _request(self) -> Request:
+        """Return the request, converted from the client's API version."""
+        fields = {name: getattr(self._body, name) for name in ContainerConfig.__struct_fields__}
+        if ContainerConfig(**fields) == ContainerConfig():
+            raise Rejected(Reason.INVALID, "config cannot be empty in order to create a container")
+        host = create_versions.host_of(self._body.host_config, self._api_version)
+        networking = create_versions.networking_of(self._body.networking_config, host, self._api_version)
+        config = create_versions.config_of(ContainerConfig(**fields), self._api_version)
+        meant = networks_as_meant(config, host, networking, self._api_version)
+        self._warnings += meant.warnings
+        return Request(config=meant.config, host=meant.host, networking=meant.networking)
+
+
+@asynccontextmanager
+async def erased_on_failure(context: ApiContext, container_id: ContainerID) -> AsyncIterator[None]:
+    """Erase the key of a container that the block fails to create."""
+    try:
+        yield
+    except (Rejected, PortError):
+        await context.vault.erase(f"container:{container_id}")
+        raise
+
+
+class NewContainer:
+    """The steps that the containers of clients and of tasks have in common."""
+
+    def __init__(self, context: ApiContext, api_version: tuple[int, int] = API_VERSION_MAX) -> None:
+        self._facts = context.facts
+        self._context = context
+        self._api_version = api_version
+        self._warnings: list[str] = []
+
+    async def create(
+        self, container_id: ContainerID, name: str, request: Request, cause: Cause, platform: str = ""
+    ) -> Created:
+        """Call it inside `erased_on_failure`. Raises Rejected and PortError."""
+        context = self._context
         self._facts = await plugin_drivers.facts_for_container(context, request.host, cause)
         planning = NewContainers(
             context.views,
@@ -95,14 +139,9 @@ class Creation:
             raise
         image_config = await context.images.config_of(image)
         config = merge(request.config, image_config.config)
-        container_id = await context.vault.new_container_id()
-        try:
-            plan = planning.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
-            command = await self._command(plan)
-            await self._append(command, cause)
-        except (Rejected, PortError):
-            await context.vault.erase(f"container:{container_id}")  # because the container was not created
-            raise
+        plan = planning.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
+        command = await self._command(plan)
+        await self._append(command, cause)
         await self._volumes_ready(command)
         return Created(id=container_id, warnings=tuple(self._warnings))
 
@@ -151,18 +190,6 @@ class Creation:
                 with suppress(PortError):  # the start creates it again, and reports an error
                     gone = partial(context.views.volumes.is_gone, name)
                     await context.ports.volumes.create(name, volume.local_options, unless=gone)
-
-    def _request(self) -> Request:
-        """Return the request, converted from the client's API version."""
-        fields = {name: getattr(self._body, name) for name in ContainerConfig.__struct_fields__}
-        if ContainerConfig(**fields) == ContainerConfig():
-            raise Rejected(Reason.INVALID, "config cannot be empty in order to create a container")
-        host = create_versions.host_of(self._body.host_config, self._api_version)
-        networking = create_versions.networking_of(self._body.networking_config, host, self._api_version)
-        config = create_versions.config_of(ContainerConfig(**fields), self._api_version)
-        meant = networks_as_meant(config, host, networking, self._api_version)
-        self._warnings += meant.warnings
-        return Request(config=meant.config, host=meant.host, networking=meant.networking)
 
     def _image(self, name: str, wanted: str) -> ImageState:
         """Find the image. A requested platform must match. Without a request, another platform is only a warning

@@ -19,8 +19,8 @@ from engine.aggregates.network import CreateNetwork, NetworkState, NetworkStatus
 from engine.aggregates.values.ids import NetworkID
 from engine.api.context import ApiContext
 from engine.api.http.streaming import unaborted
-from engine.api.shapes import networks as shapes
 from engine.errors import Fault, PortError
+from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.networks import NewNetworks
 
 SETTLE_DEADLINE_S = 60.0
@@ -34,7 +34,7 @@ class NetworkCreation:
         self._context = context
         self._choosing = trio.Lock()
 
-    async def create(self, body: shapes.CreateNetworkBody, cause: Cause) -> NetworkID:
+    async def create(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
         """Return the new network's id when its bridge exists. Raises Rejected, PortError."""
         context = self._context
         routes = (*context.host_routes(), *await context.current_routes())

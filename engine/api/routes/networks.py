@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING
 
 import trio
 from quart import Blueprint, Response
@@ -20,18 +22,26 @@ from engine.aggregates.network import (
 from engine.aggregates.values.config import EndpointConfig
 from engine.aggregates.values.endpoints import NetworkAttachment
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.operations.create_network import SETTLE_DEADLINE_S, NetworkCreation
+from engine.api.operations.guests import swarm_endpoints
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
 from engine.api.operations.wait_settled import at_rest
 from engine.api.params import Query, cause_of
+from engine.api.routes.swarm import current
 from engine.api.shapes import networks as shapes
 from engine.errors import PortError
 from engine.planning import ipam, transactions
+from engine.planning.network_requests import CreateNetworkBody
+from engine.planning.networks import is_for_swarm
+
+if TYPE_CHECKING:
+    from engine.api.operations.swarm_networks import SwarmNetworks
 
 LIST_FILTERS = frozenset({"dangling", "driver", "id", "label", "name", "scope", "type"})
 
@@ -47,17 +57,17 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.get("/networks/")
     async def list_networks() -> Response:
         version = request.api_version
-        found = verbs.filtered(Query.of(request).filters())
+        found = await verbs.filtered(Query.of(request).filters())
         if version < (1, 28):
             return json_response([verbs.inspected(state) for state in found])
         return json_response([shapes.summary(state, version) for state in found])
 
     @routes.post("/networks/create")
     async def create() -> Response:
-        body = await decode_body(request, shapes.CreateNetworkBody)
+        body = await decode_body(request, CreateNetworkBody)
         if request.api_version < (1, 48):
             body = _without_ipv4_choice(body)
-        network_id = await creation.create(body, cause_of(request))
+        network_id = await verbs.create(body, cause_of(request))
         return json_response({"Id": network_id, "Warning": ""}, status=201)
 
     @routes.post("/networks/prune")
@@ -83,23 +93,23 @@ def blueprint(context: ApiContext) -> Blueprint:
         query = Query.of(request)
         if query.text("verbose") and query.text("verbose") not in ("0", "1", "true", "false", "True", "False"):
             raise Rejected(Reason.INVALID, f"invalid value for verbose: {query.text('verbose')}")
-        state = verbs.find(name)
-        if query.text("scope") not in ("", state.settings.driver_record.scope):
-            raise Rejected(Reason.NOT_FOUND, f"network {name} not found")
-        return json_response(verbs.inspected(state))
+        state = await verbs.find_anywhere(name, query.text("scope"))
+        swarm = await verbs.swarm() if state.settings.of_swarm else None
+        details = swarm.details(state.network_id, verbose=query.flag("verbose")) if swarm is not None else {}
+        return json_response(verbs.inspected(state) | details)
 
     @routes.delete("/networks/<path:name>")
     async def delete(name: str) -> Response:
-        await verbs.remove(verbs.find(name), cause_of(request))
+        await verbs.remove(await verbs.find_anywhere(name), cause_of(request))
         return empty(204)
 
     return routes
 
 
-def _without_ipv4_choice(body: shapes.CreateNetworkBody) -> shapes.CreateNetworkBody:
+def _without_ipv4_choice(body: CreateNetworkBody) -> CreateNetworkBody:
     """EnableIPv4 exists since 1.48. In requests of older clients it is ignored."""
     fields = {name: getattr(body, name) for name in body.__struct_fields__}
-    return shapes.CreateNetworkBody(**{**fields, "enable_ipv4": None})
+    return CreateNetworkBody(**{**fields, "enable_ipv4": None})
 
 
 class NetworkRoutes:
@@ -108,6 +118,21 @@ class NetworkRoutes:
     def __init__(self, context: ApiContext, creation: NetworkCreation) -> None:
         self._context = context
         self._creation = creation
+
+    async def swarm(self) -> SwarmNetworks | None:
+        """Return the cluster's networks if this node is a manager."""
+        swarm = self._context.swarm
+        return await self._managed() if swarm is not None and swarm.status.manages else None
+
+    async def _managed(self) -> SwarmNetworks:
+        """Raises Rejected if this node is not a manager."""
+        manager = await current(self._context)
+        from engine.api.operations.swarm_networks import SwarmNetworks
+
+        return SwarmNetworks(self._context, manager)
+
+    async def create(self, body: CreateNetworkBody, cause: Cause) -> str:
+        return await (await self._managed() if is_for_swarm(body) else self._creation).create(body, cause)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -122,12 +147,33 @@ class NetworkRoutes:
             words = f"network {name} is ambiguous ({count} matches found based on ID prefix)"
             raise Rejected(Reason.INVALID, words) from error
 
+    async def find_anywhere(self, name: str, scope: str = "") -> NetworkState:
+        """Like `find`, but a manager also finds the cluster's networks: after the names of local ones, and before
+        prefixes of their ids."""
+        networks = self._context.views.networks
+        local = networks.get(name) or networks.named(name)
+        is_local = scope == "local" or (scope != "swarm" and local is not None and not local.settings.of_swarm)
+        if swarm := None if is_local else await self.swarm():
+            try:
+                return swarm.find(name)
+            except Rejected as error:
+                if error.reason is not Reason.NOT_FOUND or local is not None:
+                    raise
+        state = self.find(name)
+        if scope not in ("", state.settings.scope):
+            raise Rejected(Reason.NOT_FOUND, f"network {name} not found")
+        return state
+
+    def _all(self, swarm: SwarmNetworks | None) -> list[NetworkState]:
+        local = self._context.views.networks
+        return list(local) if swarm is None else [*(each for each in local if not each.settings.of_swarm), *swarm.all()]
+
     def inspected(self, state: NetworkState) -> dict[str, object]:
         containers = self._context.views.containers
         names = {str(owner): held.name for owner in state.endpoints if (held := containers.get(owner)) is not None}
         return shapes.inspect(state, names, request.api_version)
 
-    def filtered(self, filters: Filters) -> list[NetworkState]:
+    async def filtered(self, filters: Filters) -> list[NetworkState]:
         """NET-02. Names match as regular expressions, ids by prefix."""
         filters.validate(LIST_FILTERS)
         for kind in filters.get("type"):
@@ -135,21 +181,24 @@ class NetworkRoutes:
                 raise Rejected(Reason.INVALID, f"invalid filter: 'type'='{kind}'")
         dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
         shown = (NetworkStatus.READY, NetworkStatus.REMOVING)
+        swarm = await self.swarm()
         return [
             state
-            for state in self._context.views.networks
+            for state in self._all(swarm)
             if state.status in shown
             and filters.exact("driver", state.settings.driver)
             and filters.prefix("id", state.network_id)
             and filters.match("name", state.settings.name)
-            and filters.exact("scope", state.settings.driver_record.scope)
+            and filters.exact("scope", state.settings.scope)
             and filters.exact("type", "builtin" if state.predefined else "custom")
             and filters.labels("label", state.settings.labels)
-            and (dangling is None or dangling == self._dangling(state))
+            and (dangling is None or dangling == self._dangling(state, swarm))
         ]
 
-    def _dangling(self, state: NetworkState) -> bool:
+    def _dangling(self, state: NetworkState, swarm: SwarmNetworks | None) -> bool:
         """Whether a user created the network and no container is connected to it or requests it."""
+        if state.settings.of_swarm:
+            return swarm is not None and swarm.is_unused(state.network_id)
         wished = self._wished() & {state.network_id, state.settings.name}
         return not state.predefined and not state.endpoints and not wished
 
@@ -167,12 +216,19 @@ class NetworkRoutes:
         """NET-05. Returns when the endpoint exists (running container) or the request is recorded (stopped
         container)."""
         container = self._container(body.container)
-        network = self.find(name)
-        config = body.endpoint_config
+        config = body.endpoint_config or EndpointConfig()
+        async with AsyncExitStack() as stack:
+            endpoints = await swarm_endpoints(self._context, stack, container.container_id, name, config)
+            if any(each.name == GATEWAY_NETWORK for each in container.networks):
+                endpoints.pop(GATEWAY_NETWORK, None)
+            for network, wanted in (endpoints or {name: config}).items():
+                await self._connect(container, self.find(network), wanted, cause)
+
+    async def _connect(
+        self, container: ContainerState, network: NetworkState, config: EndpointConfig, cause: Cause
+    ) -> None:
         ipam.check_connect(network, config)
-        attachment = NetworkAttachment(
-            name=network.settings.name, network_id=network.network_id, config=config or EndpointConfig()
-        )
+        attachment = NetworkAttachment(name=network.settings.name, network_id=network.network_id, config=config)
         intent = ConnectContainer(
             container_id=container.container_id, at=self._context.clock.now_ns(), attachment=attachment
         )
@@ -213,7 +269,11 @@ class NetworkRoutes:
             ),
             cause=cause,
         )
-        await self._container_settled(container.container_id, lambda state: network_id not in state.disconnecting)
+        after = await self._container_settled(container.container_id, lambda now: network_id not in now.disconnecting)
+        names = {each.name for each in after.networks}
+        others = filter(None, map(self._context.views.networks.named, names))
+        if GATEWAY_NETWORK in names - {after.host.network_mode} and not any(each.settings.of_swarm for each in others):
+            await self.disconnect(GATEWAY_NETWORK, body, cause)
 
     def _left(self, name: str, container: ContainerState, *, force: bool) -> tuple[str, str]:
         """Return the id ("" for a removed network) and the name of the network to leave."""
@@ -246,6 +306,9 @@ class NetworkRoutes:
 
     async def remove(self, state: NetworkState, cause: Cause) -> None:
         """NET-04. Returns when the bridge is deleted."""
+        if state.settings.of_swarm:
+            await (await self._managed()).remove(state.network_id, cause)
+            return
         async with self._creation.unused(state):
             await self._context.application.execute(
                 RemoveNetwork(network_id=state.network_id, at=self._context.clock.now_ns()), cause=cause
@@ -259,9 +322,11 @@ class NetworkRoutes:
     async def prune(self, filters: Filters, cause: Cause) -> list[str]:
         """NET-06: return the names of removed networks."""
         until = prune_until(filters, self._context.clock.now_ns())
-        deleted = []
-        for state in self._context.views.networks:
-            fits = state.status is NetworkStatus.READY and self._dangling(state) and not state.settings.config_only
+        deleted, swarm = [], await self.swarm()
+        for state in self._all(swarm):
+            fits = (
+                state.status is NetworkStatus.READY and self._dangling(state, swarm) and not state.settings.config_only
+            )
             if not fits or (until is not None and state.created_at > until):
                 continue
             if not prune_label_match(filters, state.settings.labels):

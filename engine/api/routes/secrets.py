@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import msgspec
 from quart import Blueprint, Response
@@ -24,7 +24,9 @@ from engine.api.params import Query, cause_of
 from engine.api.routes.swarm import current, swarm_of, version_of
 from engine.api.shapes import secrets as shapes
 from engine.api.shapes.swarm import matches_labels
-from engine.projections.cluster import ClusterViews, Named
+
+if TYPE_CHECKING:  # loaded only by a manager
+    from engine.projections.cluster import ClusterViews, Named
 
 TEMPLATES_SINCE = (1, 37)
 FILTERS = frozenset({"name", "id", "label"})
@@ -91,6 +93,7 @@ def _routes(context: ApiContext, resource: _Resource[S]) -> Blueprint:
     async def remove(reference: str) -> Response:
         manager = await current(context)
         state = resource.view(manager.views).find(reference)
+        manager.views.check_unreferenced(resource.names.value, state.id, state.name)
         await manager.execute(
             kind.remove(id=state.id, at=context.clock.now_ns()),
             ReleaseName(kind=resource.names, name=state.name, owner=state.id),

@@ -18,6 +18,7 @@ from engine.aggregates.values.health import HealthResult, HealthStatus
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.log_files import LogFile, log_file
 from engine.aggregates.values.mounts import MountPoint
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.aggregates.values.security import apparmor_profile, masked_paths, readonly_paths, security_option
 from engine.api.shapes.full import full, sparse
 from engine.api.shapes.times import rfc3339_nano, status_words
@@ -166,6 +167,8 @@ def endpoint_settings(state: ContainerState, networks: Any, api_version: tuple[i
     joined = {endpoint.network_id: endpoint for endpoint in state.endpoints}
     settings: dict[str, Any] = {}
     for attachment in state.networks:
+        if attachment.name == GATEWAY_NETWORK != state.host.network_mode:
+            continue  # Tools that choose one of the addresses here must get one that other containers can reach.
         network: NetworkState | None = networks.lookup(attachment.network_id or attachment.name)
         endpoint = joined.get(network.network_id) if network is not None else None
         name = network.settings.name if network is not None else attachment.name

@@ -19,43 +19,6 @@ from engine.api.http.versions import ApiVersion
 from engine.api.shapes.times import rfc3339_nano
 
 
-class IPAMConfigBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """One requested subnet. `auxiliary` is --aux-address in Docker's CLI."""
-
-    subnet: str = ""
-    ip_range: str = msgspec.field(default="", name="IPRange")
-    gateway: str = ""
-    auxiliary: Mapping[str, str] | None = msgspec.field(default=None, name="AuxiliaryAddresses")
-
-
-class IPAMBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    driver: str = ""
-    config: tuple[IPAMConfigBody, ...] | None = None
-    options: Mapping[str, str] | None = None
-
-
-class ConfigReference(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    network: str = ""
-
-
-class CreateNetworkBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The body of `POST /networks/create`. CheckDuplicate of old clients is always applied."""
-
-    name: str = ""
-    driver: str = ""
-    scope: str = ""
-    internal: bool = False
-    attachable: bool = False
-    ingress: bool = False
-    config_only: bool = False
-    config_from: ConfigReference | None = None
-    ipam: IPAMBody | None = msgspec.field(default=None, name="IPAM")
-    enable_ipv4: bool | None = msgspec.field(default=None, name="EnableIPv4")
-    enable_ipv6: bool | None = msgspec.field(default=None, name="EnableIPv6")
-    options: Mapping[str, str] | None = None
-    labels: Mapping[str, str] | None = None
-
-
 class ConnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     container: str = ""
     endpoint_config: EndpointConfig | None = None
@@ -73,14 +36,14 @@ def summary(state: NetworkState, version: ApiVersion) -> dict[str, Any]:
         "Name": settings.name,
         "Id": state.network_id,
         "Created": rfc3339_nano(state.created_at),
-        "Scope": settings.driver_record.scope,
+        "Scope": settings.scope,
         "Driver": settings.driver,
         "EnableIPv4": settings.enable_ipv4,
         "EnableIPv6": settings.enable_ipv6,
         "IPAM": ipam(state),
         "Internal": settings.internal,
         "Attachable": settings.attachable,
-        "Ingress": False,
+        "Ingress": settings.ingress,
         "ConfigFrom": {"Network": settings.config_from},
         "ConfigOnly": settings.config_only,
         "Options": dict(settings.options),

@@ -60,6 +60,7 @@ def node(state: NodeState, *, leads: bool, reachable: bool) -> dict[str, Any]:
 
 def _description(state: NodeState) -> dict[str, Any]:
     said = state.description
+    generic = {"GenericResources": generic_resources(said.generic_resources)} if said.generic_resources else {}
     engine: dict[str, Any] = {"EngineVersion": said.engine_version}
     if said.engine_labels:
         engine["Labels"] = dict(said.engine_labels)
@@ -67,7 +68,16 @@ def _description(state: NodeState) -> dict[str, Any]:
     return {
         "Hostname": said.hostname,
         "Platform": {"Architecture": said.architecture, "OS": said.os},
-        "Resources": {"NanoCPUs": said.nano_cpus, "MemoryBytes": said.memory_bytes},
+        "Resources": {"NanoCPUs": said.nano_cpus, "MemoryBytes": said.memory_bytes, **generic},
         "Engine": engine,
         "TLSInfo": tls(said.trust),
     }
+
+
+def generic_resources(amounts: Mapping[str, int]) -> list[object]:
+    """amounts: see `NodeDescription.generic_resources`."""
+    parts = ((*key.partition("="), amount) for key, amount in amounts.items())
+    return [
+        {"NamedResourceSpec" if name else "DiscreteResourceSpec": {"Kind": kind, "Value": name or amount}}
+        for kind, _, name, amount in parts
+    ]

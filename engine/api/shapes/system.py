@@ -14,8 +14,9 @@ from typing import Any
 import msgspec
 
 from engine.api.http import versions
+from engine.api.shapes.nodes import generic_resources
 from engine.api.shapes.times import rfc3339_nano
-from engine.config.daemon import DaemonConfig
+from engine.config.daemon import DaemonConfig, offered_resources
 from engine.drivers.ports.host import HostFacts
 from engine.printable import without_password
 
@@ -123,7 +124,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         "RegistryConfig": registry_config(config, api_version),
         "NCPU": host.cpus,
         "MemTotal": host.memory_bytes,
-        "GenericResources": None,
+        "GenericResources": generic_resources(offered_resources(config.node_generic_resources)) or None,
         "DockerRootDir": config.data_root,
         **proxies(os.environ),
         "Name": host.name,

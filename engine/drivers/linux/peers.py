@@ -21,7 +21,7 @@ from engine.errors import Fault, PortError
 UNTIMELY = (9, 10)
 """OpenSSL's codes for a certificate that is not valid yet, or no longer."""
 CLOCKS = ". Check that the clocks of both nodes are right"
-PROBE_S = 15
+PROBE_S = 1
 """The kernel probes an idle connection this often, so that one which only receives also notices a lost machine."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -28,6 +29,9 @@ from engine.drivers.ports.storage import (
     RootFilesystems,
 )
 from engine.drivers.ports.volume import HostPaths, Volumes
+
+if TYPE_CHECKING:
+    from engine.drivers.ports.swarm import SwarmDrivers
 
 
 class Drivers(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +68,8 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     plugin_files: PluginFiles
     repositories: Repositories
     peers: PeerNetwork
+    swarm: Callable[[], SwarmDrivers]
+    """Loads the drivers at the first call."""
     begin: Callable[[trio.Nursery], Awaitable[None]]
     leave_clients_attached: Callable[[], None]
     configure: Callable[[DaemonConfig], None]

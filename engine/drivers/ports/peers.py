@@ -19,8 +19,8 @@ LOST_S = 5.0
 class PeerGone(PortError):  # noqa: N818 - it says what the peer is
     """The connection has ended, or an invalid message arrived."""
 
-    def __init__(self, words: str) -> None:
-        super().__init__("talk to another node", words, fault=Fault.UNAVAILABLE, retriable=True)
+    def __init__(self, words: str, errno: int = 0) -> None:
+        super().__init__("talk to another node", words, fault=Fault.UNAVAILABLE, errno=errno, retriable=True)
 
 
 class Credentials(NamedTuple):

@@ -128,7 +128,8 @@ class Agent:
             await frames.send(self._state())
             with self._pause:
                 await renewed.wait()
-        await frames.send(replace(self._state(), leaving=True))
+        has_left = not self._context.application.state(MEMBERSHIP, SELF).joined
+        await frames.send(replace(self._state(), leaving=True, has_left=has_left))
 
     def _state(self) -> Report:
         identity = self.identity

@@ -30,12 +30,15 @@ from engine.peers.frames import (
     CallsHello,
     FirstFrame,
     Joined,
+    LogsHello,
+    LogsWanted,
     ManagerKeys,
     PeerGone,
     RaftHello,
     Refused,
     RootIs,
     SessionHello,
+    TasksHello,
 )
 from engine.peers.secure import SecureStream
 from engine.planning.swarm import is_address
@@ -85,6 +88,13 @@ class Gate:
             case CallsHello():
                 self._check_manager(connection.identity, first.history)
                 await self._answer_calls(first, connection)
+            case TasksHello() | LogsHello():
+                await self._manager.services.serve(
+                    first, connection.frames, self._check_member(connection.identity).node_id
+                )
+            case LogsWanted():
+                self._check_manager(connection.identity, first.history)
+                self._manager.services.dispatcher.ask_for_logs(first)
             case SessionHello():
                 identity = self._check_member(connection.identity)
                 if first.history is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -17,8 +18,10 @@ from engine.aggregates.cluster import ReportForked, ReportLeader
 from engine.aggregates.decider import Cause, Command, Rejected
 from engine.aggregates.node import NodeState, ReportManager, ReportNodeDown, UpdateNode
 from engine.aggregates.values.cluster import Role
+from engine.bulkhead import run_forever
 from engine.errors import PortError
 from engine.raft.messages import PeerID
+from engine.reactors.services.orchestration import orchestrate
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -67,6 +70,10 @@ class LeaderDuties:
             await self._manager.next_event(0)
         nursery.start_soon(self._keep_members, name="members")
         nursery.start_soon(self._manager.sessions.watch, name="heartbeats")
+        manager = self._manager
+        run_forever(
+            nursery, "orchestrator", partial(orchestrate, manager.log, manager.views, manager.now_ns, self.term)
+        )
 
     async def _settle_fork(self) -> None:
         """After `--force-new-cluster`, record it in the log, and make the lost managers workers that are down."""

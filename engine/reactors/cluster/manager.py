@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import trio
 from msgspec.structs import replace
@@ -19,12 +19,13 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
-from engine.aggregates.decider import Cause, Command, Reason, Rejected
+from engine.aggregates.decider import Cause, Command, Decider, Reason, Rejected
 from engine.aggregates.membership import SELF, MembershipState
 from engine.aggregates.node import STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.bulkhead import run_forever
+from engine.drivers.ports.logs import LogEntry, LogQuery
 from engine.errors import PortError
 from engine.eventlog.application import Committed
 from engine.eventlog.cluster_keys import Sealer
@@ -49,7 +50,9 @@ from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
 from engine.reactors.cluster.sessions import Sessions
 from engine.reactors.cluster.settings import Settings
+from engine.reactors.services.access import ManagerServices
 
+S = TypeVar("S")
 READ_S = 2.0
 """How long a read waits until a majority confirms that it is current. Afterwards this manager's own state is
 returned."""
@@ -103,6 +106,7 @@ class Manager:
         self.authority = Authority(self, context.ports.peers)
         self.settings = Settings(self)
         self.sessions = Sessions(self)
+        self.services = ManagerServices(context, self)
         self.duties = LeaderDuties(self)
         self.agent = Agent(context, identity, self.addresses.local, describe, self._find_leader, take_orders)
 
@@ -122,6 +126,7 @@ class Manager:
                     run_forever(nursery, "node identity", self._keep_identity)
                     run_forever(nursery, "leader", self.duties.run)
                     run_forever(nursery, "session with the leader", self.agent.run)
+                    self.services.start(nursery)
                     yield self
                     nursery.cancel_scope.cancel()
                 await self._say_goodbye()
@@ -161,6 +166,16 @@ class Manager:
             await self.log.read_index()
             return True
         return False
+
+    async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
+        """See `Pump.until`."""
+        return await self.log.application.pump.until(decider, key, predicate)
+
+    def read_logs(
+        self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery
+    ) -> AsyncGenerator[list[LogEntry]]:
+        """See `LogBroker.read`."""
+        return self.services.logs.read(service_id, task_id, query, nursery)
 
     @property
     def sealer(self) -> Sealer:

@@ -13,15 +13,15 @@ from typing import Any, cast
 
 import trio
 
-from engine.aggregates import config, node, secret
+from engine.aggregates import config, node, secret, service, swarm_network
 from engine.aggregates.catalog import MEMBERSHIP
-from engine.aggregates.decider import Decider, Recorded
+from engine.aggregates.decider import Decider, Event, Recorded
 from engine.aggregates.membership import SELF, ReportClusterChange
 from engine.aggregates.node import NodeState
 from engine.eventlog.replicated import ClusterLog
 from engine.reactors.base import ReactorContext
 
-ACTIONS: Mapping[type, tuple[str, str]] = {
+ACTIONS: Mapping[type[Event], tuple[str, str]] = {
     node.NodeAdmitted: ("node", "create"),
     node.NodeUpdated: ("node", "update"),
     node.NodeReady: ("node", "update"),
@@ -34,6 +34,13 @@ ACTIONS: Mapping[type, tuple[str, str]] = {
     config.ConfigCreated: ("config", "create"),
     config.ConfigUpdated: ("config", "update"),
     config.ConfigRemoved: ("config", "remove"),
+    service.ServiceCreated: ("service", "create"),
+    service.ServiceUpdated: ("service", "update"),
+    service.ServiceRolledBack: ("service", "update"),
+    service.ServiceUpdateMoved: ("service", "update"),
+    service.ServiceRemoveRequested: ("service", "remove"),
+    swarm_network.SwarmNetworkCreated: ("network", "create"),
+    swarm_network.SwarmNetworkRemoved: ("network", "remove"),
 }
 GATHER_S = 0.05
 EVENTS_AT_ONCE = 256
@@ -54,7 +61,7 @@ class ClusterNews:
         own = await self._context.pump.until(MEMBERSHIP, SELF, lambda state: state.joined)
         after = own.told or await self._begin()
         while True:
-            await self._wait_for_event(after)
+            after = await self._next_news(after) - 1
             await trio.sleep(GATHER_S)
             events = await trio.to_thread.run_sync(log.read, after, EVENTS_AT_ONCE)
             events = [recorded for recorded in events if recorded.position <= log.position]
@@ -63,21 +70,37 @@ class ClusterNews:
                 await self._context.report_with_retry("cluster", "cluster news", *changes)
             after = events[-1].position
 
-    async def _wait_for_event(self, after: int) -> None:
-        events = self._log.application.pump.subscribe(after, *DECIDERS)
+    async def _next_news(self, after: int) -> int:
+        events = self._log.application.pump.subscribe(after, *(event.NAME for event in ACTIONS))
         async with contextlib.aclosing(cast(Any, events)) as news:
-            async for _ in news:
-                return
+            return int((await anext(news)).position)
 
     def _change(self, recorded: Recorded) -> ReportClusterChange:
-        before, after = self._states(recorded)
         kind, action = ACTIONS[type(recorded.event)]
-        attributes = {"name": after.name}
-        if isinstance(after, NodeState) and action == "update":
-            attributes |= node_changes(before, after)
+        attributes = self._attributes(recorded, action)
         return ReportClusterChange(
             position=recorded.position, type=kind, action=action, actor_id=recorded.key, attributes=attributes
         )
+
+    def _attributes(self, recorded: Recorded, action: str) -> Mapping[str, str]:
+        """The streams of services and networks are long, so their events carry what the message needs."""
+        match event := recorded.event:
+            case service.ServiceCreated():
+                return {"name": event.revision.spec.name}
+            case (
+                service.ServiceUpdated()
+                | service.ServiceRolledBack()
+                | service.ServiceUpdateMoved()
+                | service.ServiceRemoveRequested()
+            ):
+                return event.changes
+            case swarm_network.SwarmNetworkCreated():
+                return {"name": event.settings.name}
+            case swarm_network.SwarmNetworkRemoved():
+                return {"name": event.name}
+        before, after = self._states(recorded)
+        changes = node_changes(before, after) if isinstance(after, NodeState) and action == "update" else {}
+        return {"name": after.name} | changes
 
     def _states(self, recorded: Recorded) -> tuple[Any, Any]:
         """Return the states of the event's stream before and after it. Runs on the event loop, like all single look-ups

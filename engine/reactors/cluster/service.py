@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
@@ -50,6 +50,8 @@ from engine.planning.swarm import (
 )
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.ids import new_cluster_id, new_node_id, new_peer
+from engine.reactors.cluster.task_support import TaskSupport
+from engine.reactors.tasks import log_failure
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.eventlog.cluster_keys import KeyFile
@@ -57,6 +59,7 @@ if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.reactors.cluster.identity import NodeIdentity
     from engine.reactors.cluster.manager import Manager
     from engine.reactors.cluster.worker import Worker
+    from engine.reactors.services.guests import Guests
 
 NO_MANAGER = (
     'This node is not a swarm manager. Use "docker swarm init" or "docker swarm join" to connect this node to swarm and'
@@ -85,15 +88,15 @@ logger = logging.getLogger("ishmael.swarm")
 
 
 class SwarmService:
-    """describe: returns this node's description for its cluster."""
+    """See the module."""
 
-    def __init__(
-        self, context: ReactorContext, data_root: Path, networks: Networks, describe: Callable[[], NodeDescription]
-    ) -> None:
+    def __init__(self, context: ReactorContext, data_root: Path, networks: Networks, support: TaskSupport) -> None:
         self._context = context
         self._directory = data_root / "cluster"
         self._networks = networks
-        self._describe = describe
+        self._support = support
+        self.guests: Guests | None = None
+        """Attaches plain containers to the cluster's networks, while this node takes part."""
         self._turn = trio.Lock()
         """Held while this node's role is changed."""
         self._nursery: trio.Nursery
@@ -110,7 +113,7 @@ class SwarmService:
                 async with self._turn:
                     await self._resume(b"")
             elif self._directory.exists():
-                await self._remove_directory()
+                await self._clear()
             run_forever(self._nursery, "swarm", trio.sleep_forever)  # keeps the nursery open without a cluster
             task_status.started()
 
@@ -270,7 +273,17 @@ class SwarmService:
     async def _leave(self, cause: Cause) -> None:
         await self._context.application.execute(LeaveCluster(at=self._context.clock.now_ns()), cause=cause)
         await self._stop(for_good=True)
-        await self._remove_directory()
+        await self._clear()
+
+    async def _clear(self) -> None:
+        """Remove what a cluster has left on this node. The directory goes last: while it exists, each start does this
+        again."""
+        from engine.reactors.services.task_agent import clear_node
+
+        if await log_failure(
+            partial(clear_node, self._context, self._support), "the swarm's tasks are not all removed"
+        ):
+            await self._remove_directory()
 
     async def unlock(self, key: str) -> None:
         """Continue with a cluster whose keys are locked. Raises Rejected."""
@@ -406,28 +419,36 @@ class SwarmService:
         from engine.reactors.cluster.manager import Manager
         from engine.reactors.cluster.worker import Worker
 
+        def describe() -> NodeDescription:
+            address = membership.addresses.data_path or split_address(membership.addresses.advertise, PORT)[0]
+            return replace(self._support.describe(), data_address=address)
+
         part: Manager | Worker
         if membership.peer:
             part = Manager(
-                self._context, self._directory, membership, identity, self._describe, self.take_orders, found=found
+                self._context, self._directory, membership, identity, describe, self.take_orders, found=found
             )
         else:
-            part = Worker(self._context, membership, identity, self._describe, self.take_orders)
+            part = Worker(self._context, membership, identity, describe, self.take_orders)
         self._stopping, self._ended = trio.Event(), trio.Event()
-        await self._nursery.start(self._run, part)
+        await self._nursery.start(self._run, part, membership.node_id)
         self._part = part
         return part
 
-    async def _run(self, part: Manager | Worker, task_status: trio.TaskStatus[None]) -> None:
+    async def _run(self, part: Manager | Worker, node_id: NodeID, task_status: trio.TaskStatus[None]) -> None:
         """Run until stopped, or until the cluster's log is found damaged, which ends only this role and not the
         engine."""
-        started = False
+        from engine.reactors.services.task_agent import TaskAgent
+
+        started, tasks = False, TaskAgent(self._context, self._support, node_id, part.services)
         try:
             with ungrouped():
-                async with part.running():
-                    started = True
+                async with part.running(), trio.open_nursery() as nursery:
+                    run_forever(nursery, "tasks", tasks.run)
+                    started, self.guests = True, tasks.guests
                     task_status.started()
                     await self._stopping.wait()
+                    nursery.cancel_scope.cancel()
         except Exception as error:
             if not started:
                 raise
@@ -436,7 +457,7 @@ class SwarmService:
             failure = error if isinstance(error, PortError) else PortError("take part in the swarm", FAILED)
             self._fail(failure, part.agent.identity.unlock_key)
         finally:
-            self._part = None
+            self._part = self.guests = None
             self._ended.set()
 
     async def _restart(self, unlock_key: bytes) -> None:

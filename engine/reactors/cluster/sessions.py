@@ -7,7 +7,9 @@ know: how connections are opened, and which nodes become managers (leader.py).
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
+import weakref
 from typing import TYPE_CHECKING
 
 import trio
@@ -17,7 +19,7 @@ from engine.aggregates.decider import Rejected
 from engine.aggregates.node import SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import NodeID
 from engine.errors import PortError
-from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, ManagerKeys, Orders, Refused, Report
+from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, ManagerKeys, Orders, PeerGone, Refused, Report
 from engine.peers.secure import SecureStream
 from engine.raft.messages import PeerID
 
@@ -29,11 +31,15 @@ MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
 WATCH_S = 1.0
 PERIOD_S_MIN = 0.1
+LEFT = "the node has left the swarm"
+SILENCE = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH})
+"""How a connection ends whose keep-alive probes were not answered. A host whose engine has ended resets it instead."""
 
 
 class Sessions:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
+        self._newest: weakref.WeakValueDictionary[NodeID, Frames] = weakref.WeakValueDictionary()
         self._heard: dict[NodeID, float] = {}
         self._last_warning = ""
 
@@ -55,6 +61,7 @@ class Sessions:
         if manager.views.nodes.get(node_id) is None:
             await frames.send(Refused(f"node {node_id} is not part of this swarm: it was removed"))
             return
+        self._newest[node_id] = frames
         session = _Session(self, node_id, frames)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(session.listen, nursery.cancel_scope)
@@ -108,7 +115,7 @@ class Sessions:
         self._heard[node_id] = trio.current_time()
         at = self._manager.now_ns()
         if report.leaving:
-            await self._execute(ReportNodeDown(node_id=node_id, at=at, message=STOPPED))
+            await self._execute(ReportNodeDown(node_id=node_id, at=at, message=LEFT if report.has_left else STOPPED))
             return True
         node = self._manager.views.nodes.get(node_id)
         said = (NodeStatus.READY, report.description, report.address)
@@ -117,6 +124,11 @@ class Sessions:
                 ReportNodeReady(node_id=node_id, at=at, description=report.description, address=report.address)
             )
         return False
+
+    async def lost(self, node_id: NodeID, frames: Frames, gone: PeerGone) -> None:
+        """Report a node down at once if its host is silent, unless it has a newer session."""
+        if gone.errno in SILENCE and self._newest.get(node_id) is frames:
+            await self._execute(ReportNodeDown(node_id=node_id, at=self._manager.now_ns(), message=SILENT))
 
     async def _execute(self, command: ReportNodeReady | ReportNodeDown) -> None:
         """If a report cannot be recorded now, the next heartbeat repeats it."""
@@ -160,7 +172,11 @@ class _Session:
     async def listen(self, scope: trio.CancelScope) -> None:
         """Run until the node leaves."""
         while True:
-            report = await self._frames.receive(REPORT)
+            try:
+                report = await self._frames.receive(REPORT)
+            except PeerGone as gone:
+                await self._sessions.lost(self._node_id, self._frames, gone)
+                raise
             if report.request:
                 self._request = report.request
                 self._requested.set()

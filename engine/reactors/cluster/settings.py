@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING
 from engine.aggregates.cluster import AddManager, CreateCluster, DropManager, UpdateCluster
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.node import AdmitNode, NodeState, UpdateNode
-from engine.aggregates.values.cluster import ClusterSpec, NodeSpec, Role, RootCertificate, refused
+from engine.aggregates.values.cluster import ID_BYTES, ClusterSpec, NodeSpec, Role, RootCertificate, new_id, refused
+from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.eventlog.cluster_keys import KEY_BYTES, readable
 from engine.peers import certificates
+from engine.planning.services.networks import INGRESS, create_swarm_network
 from engine.planning.swarm import InitSwarm, Rotations, SigningRoot, address_pools, data_path_port
 
 if TYPE_CHECKING:
@@ -55,6 +57,8 @@ class Settings:
             manager_address=manager.addresses.advertise,
         )
         await manager.execute(create, admit, manager.readiness(), cause=cause)
+        ingress = NetworkID(new_id(manager.random(ID_BYTES)))
+        await manager.execute(*create_swarm_network(manager.views, INGRESS, ingress, manager.now_ns()), cause=cause)
         await manager.settle_identity()
 
     async def update(

@@ -15,6 +15,7 @@ from engine.peers.frames import Orders
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.identity import NodeIdentity
+from engine.reactors.services.access import RemoteManagers
 
 
 class Worker:
@@ -29,6 +30,7 @@ class Worker:
         take_orders: Callable[[Orders], Awaitable[None]],
     ) -> None:
         self._context = context
+        self.services = RemoteManagers(context, identity)
         self.agent = Agent(context, identity, membership.addresses.local, describe, self._managers, take_orders)
 
     @property

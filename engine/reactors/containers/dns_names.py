@@ -7,7 +7,7 @@ networks.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from engine.aggregates.catalog import NETWORK
 from engine.aggregates.container.state import ContainerState
@@ -18,7 +18,7 @@ from engine.aggregates.values.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.links import parse_link
 from engine.bulkhead import Bulkhead
-from engine.drivers.ports.network import OwnNames
+from engine.drivers.ports.network import NameRecord, OwnNames
 from engine.reactors.base import ReactorContext, follow_log
 from engine.reactors.containers.network_joins import name_records
 
@@ -29,6 +29,7 @@ class Names:
         self._sandboxes = context.ports.sandboxes
         self._resolver = context.ports.resolver
         self._upstreams = context.host_profile.name_servers
+        self._shared: Mapping[NetworkID, tuple[NameRecord, ...]] = {}
         self._dns = context.config.dns
         """The engine's `--dns`, which has priority."""
 
@@ -49,7 +50,15 @@ class Names:
             names: dict[str, str] = {
                 owner: state.name for owner in network.endpoints if (state := containers.get(owner)) is not None
             }
-            self._resolver.publish(network.network_id, name_records(network, names))
+            shared = self._shared.get(network.network_id, ())
+            self._resolver.publish(network.network_id, (*name_records(network, names), *shared))
+
+    def share(self, records: Mapping[NetworkID, tuple[NameRecord, ...]]) -> None:
+        """Replace the names that the cluster adds to the zones: of services, and of containers on other nodes."""
+        before, self._shared = self._shared, records
+        for network_id in before.keys() | records.keys():
+            if before.get(network_id) != records.get(network_id):
+                self.publish(self._context.application.state(NETWORK, network_id))
 
     def resolving_of(self, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
         """Return the user-defined networks of the endpoints. Without any, the container does not use the engine's

@@ -6,7 +6,8 @@ addresses are released. Starts, exits, `network connect` and recovery use this m
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+from collections.abc import Mapping, Sequence
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
@@ -26,6 +27,10 @@ class ContainerNetwork:
         self._networks = context.views.networks
         self._resolver = context.ports.resolver
         self.sandboxes = context.ports.sandboxes
+        self._swarm = context.ports.swarm
+        self._balanced: dict[ContainerID, Mapping[str, tuple[str, ...]]] = {}
+        self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
+        """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
         self.names = Names(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)
@@ -45,10 +50,32 @@ class ContainerNetwork:
         if planned:
             await self.sandboxes.join(state.container_id, netns_fd, planned)
         await self.names.serve(state, netns_fd, endpoints)
+        if vips := self._vips_of(endpoints):
+            await self._swarm().overlays.balance(netns_fd, vips)
+            self._balanced[state.container_id] = vips
+
+    async def rebalance(self, state: ContainerState) -> None:
+        """Bring the virtual addresses of a running container up to date. Raises PortError."""
+        key, vips = state.container_id, self._vips_of(state.endpoints)
+        if vips == self._balanced.get(key, {}):
+            return
+        netns_fd = await self.sandboxes.enter(key, state.pid)
+        before = self._balanced.setdefault(key, {})
+        try:
+            withdraws = any(set(backends) - set(vips.get(vip, ())) for vip, backends in before.items())
+            await self._swarm().overlays.balance(netns_fd, vips, withdraws=withdraws)
+        finally:
+            os.close(netns_fd)
+        if self._balanced.get(key) is before:  # Otherwise this run of the container has ended meanwhile.
+            self._balanced[key] = vips
+
+    def _vips_of(self, endpoints: Sequence[Endpoint]) -> dict[str, tuple[str, ...]]:
+        return {vip: backends for each in endpoints for vip, backends in self.vips.get(each.network_id, {}).items()}
 
     async def disconnect(self, container_id: ContainerID, planned: Sequence[Join], *, sandbox_gone: bool) -> None:
         """Release everything that the joins allocated. sandbox_gone: whether no process keeps the namespace.
         Idempotent; raises PortError."""
+        self._balanced.pop(container_id, None)
         await self._resolver.stop_serving(container_id)
         await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from engine.aggregates.container.commands import ReportStarted
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.network import NetworkState
 from engine.aggregates.values import endpoint_options
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, overlay_mtu
 from engine.drivers.ports.network import Join, NameRecord, NetworkSpec
 from engine.planning.transactions import carrier
 from engine.projections.networks import Networks
@@ -19,6 +22,9 @@ NO_WISH = NetworkAttachment(name="")
 def spec_of(state: NetworkState) -> NetworkSpec:
     """Return a network's specification for its driver."""
     settings = state.settings
+    if settings.driver == OVERLAY.name:
+        # To the host it is a bridge without subnets, to and from which nothing is routed.
+        settings = replace(settings, internal=True, pools=(), options={MTU_OPTION: str(overlay_mtu(settings.options))})
     return NetworkSpec(
         network_id=state.network_id,
         name=settings.name,

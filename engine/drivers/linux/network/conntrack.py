@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from pyroute2.netlink import nlmsg
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_CTNETLINK, nfctsocket
@@ -41,6 +41,18 @@ def forget_flows(netfilter: socket.socket, ports: Collection[int]) -> None:
                     _delete(netfilter, family, entry)
 
 
+def forget_misdirected(ports: Collection[int], is_wrong: Callable[[str, int, str], bool]) -> None:
+    """Delete some of the UDP flows to these ports in the calling thread's namespace. is_wrong: takes the address and
+    the port that the client sends to, and the address that its packets reach."""
+    with contextlib.suppress(OSError), netlink.open_socket(netlink.NETFILTER) as netfilter:
+        for family, prefix in ((socket.AF_INET, "CTA_IP_V4"), (socket.AF_INET6, "CTA_IP_V6")):
+            for entry in _flows(netfilter, family, ports):
+                asked = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_DST")
+                port = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_DST_PORT")
+                if is_wrong(asked, port, entry.get_nested("CTA_TUPLE_REPLY", "CTA_TUPLE_IP", f"{prefix}_SRC")):
+                    _delete(netfilter, family, entry)
+
+
 def _flows(netfilter: socket.socket, family: int, ports: Collection[int]) -> list[nlmsg]:
     service = [("CTA_PROTO_NUM", socket.IPPROTO_UDP)]
     flags = nfctsocket.FILTER_FLAG_CTA_PROTO_NUM
@@ -63,8 +75,9 @@ def _is_udp_to(entry: nlmsg, ports: Collection[int]) -> bool:
 
 
 def _delete(netfilter: socket.socket, family: int, entry: nlmsg) -> None:
+    """By the direction of replies: in the other one, the routing mesh has a zone, which pyroute2 cannot encode."""
     deletion = _message(family)
-    identity = ((name, entry.get_attr(name)) for name in ("CTA_TUPLE_ORIG", "CTA_ID", "CTA_ZONE"))
+    identity = ((name, entry.get_attr(name)) for name in ("CTA_TUPLE_REPLY", "CTA_ID", "CTA_ZONE"))
     deletion["attrs"] = [(name, value) for name, value in identity if value is not None]
     try:
         netlink.transact(netfilter, [netlink.encoded(deletion, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_DELETE)])

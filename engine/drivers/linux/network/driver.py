@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -13,6 +14,9 @@ from engine.drivers.linux.network.resolver import LinuxResolver
 from engine.drivers.linux.network.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel, NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
+
+if TYPE_CHECKING:
+    from engine.drivers.ports.swarm import Overlays
 
 _DEFAULTS = NetworkingOptions()
 
@@ -27,6 +31,12 @@ class LinuxNetworking:
         self.sandboxes = LinuxSandboxes(self._kernel)
         self.resolver = LinuxResolver(self._kernel)
         self.inspector = LinuxNetworkInspector(self._kernel, self.networks, self.sandboxes)
+
+    def overlays(self) -> Overlays:
+        """Load the part that only a node of a cluster needs. Call it once."""
+        from engine.drivers.linux.network.overlays import LinuxOverlays
+
+        return LinuxOverlays(self._kernel)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled: `await nursery.start(networking.run)`. At the end, sockets, relays and pooled namespaces

@@ -207,7 +207,7 @@ def _difference(kind: str, deviation: Deviation, subject: str, owner: str = "", 
 
 
 def _bridged(specs: Sequence[NetworkSpec]) -> list[NetworkSpec]:
-    return [spec for spec in specs if spec.driver == network_drivers.BRIDGE.name]
+    return [spec for spec in specs if spec.driver in network_drivers.BRIDGED]
 
 
 def _bridged_endpoints(ledger: Ledger) -> list[LiveEndpoint]:

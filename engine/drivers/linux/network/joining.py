@@ -10,7 +10,7 @@ import ipaddress
 
 from engine.aggregates.values.bridge_options import ROUTED
 from engine.aggregates.values.endpoints import PublishedPort
-from engine.aggregates.values.network_drivers import BRIDGE
+from engine.aggregates.values.network_drivers import BRIDGED
 from engine.drivers.linux.network import links, networks
 from engine.drivers.linux.network.nft_elements import Publication
 from engine.drivers.ports.network import Join
@@ -49,7 +49,7 @@ def bridge_port(join: Join) -> list[bytes]:
 
 def is_bridged(join: Join) -> bool:
     """Whether the endpoint's link has an end on the host."""
-    return join.network.driver == BRIDGE.name
+    return join.network.driver in BRIDGED
 
 
 def veth_name(endpoint_id: str) -> str:

@@ -93,6 +93,11 @@ def new_veth(
     return _message(outside, up=up, flags=_NEW)
 
 
+def new_link(name: str, kind: str, data: Attributes) -> bytes:
+    """Return a new link of a kind that needs no parent, down."""
+    return _message([("IFLA_IFNAME", name), _info(kind, data)], flags=_NEW)
+
+
 def new_dummy(name: str) -> bytes:
     """Return a new dummy interface, down."""
     return _message([("IFLA_IFNAME", name), _info("dummy")], flags=_NEW)

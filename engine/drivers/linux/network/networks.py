@@ -13,9 +13,19 @@ import re
 from collections.abc import Mapping
 
 from engine.aggregates.values.bridge_options import BRIDGE_NAME, GATEWAY_MODES, HOST_BINDING, ROUTED
+from engine.aggregates.values.cluster import ID_LENGTH
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.interfaces import HostInterface
-from engine.aggregates.values.network_drivers import BRIDGE, HOST, NULL, NetworkDriver
+from engine.aggregates.values.network_drivers import (
+    BRIDGE,
+    BRIDGED,
+    HOST,
+    MTU_OPTION,
+    NULL,
+    OVERLAY,
+    OVERLAY_BRIDGE,
+    NetworkDriver,
+)
 from engine.drivers.linux.network import links, marks, namespaces, netlink
 from engine.drivers.linux.network.links import Link
 from engine.drivers.linux.network.ruleset import BridgeRules
@@ -26,7 +36,6 @@ from engine.errors import Fault, PortError
 _ICC = "com.docker.network.bridge.enable_icc"
 _MASQUERADE = "com.docker.network.bridge.enable_ip_masquerade"
 _INHIBIT_IPV4 = "com.docker.network.bridge.inhibit_ipv4"
-_MTU = "com.docker.network.driver.mtu"
 _SOURCES = {4: "com.docker.network.host_ipv4", 6: "com.docker.network.host_ipv6"}
 _TRUSTED = "com.docker.network.bridge.trusted_host_interfaces"
 _INTERFACE = re.compile(r'[^\s/:"*]{1,15}')
@@ -40,6 +49,8 @@ _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 def bridge_name(spec: NetworkSpec) -> str:
     """Return the bridge of a network: the one in the options, `docker0` for the predefined network `bridge`, else
     `br-<id>`."""
+    if spec.driver == OVERLAY.name:
+        return OVERLAY_BRIDGE + short(spec.network_id)
     named = spec.options.get(BRIDGE_NAME, "")
     if named:
         return named
@@ -48,7 +59,7 @@ def bridge_name(spec: NetworkSpec) -> str:
 
 def mtu_of(spec: NetworkSpec) -> int:
     """Return the requested MTU, or 0 for the kernel's default. Raises PortError(INVALID)."""
-    text = spec.options.get(_MTU, "")
+    text = spec.options.get(MTU_OPTION, "")
     if not text:
         return 0
     if not text.isdecimal():
@@ -152,7 +163,7 @@ class LinuxNetworks:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         others = (driver.record for driver in kernel.link_drivers.values())
-        self.drivers: Mapping[str, NetworkDriver] = {each.name: each for each in (BRIDGE, HOST, NULL, *others)}
+        self.drivers: Mapping[str, NetworkDriver] = {each.name: each for each in (BRIDGE, HOST, NULL, OVERLAY, *others)}
 
     async def prepare(self) -> None:
         """Write the rules that belong to no network. Idempotent."""
@@ -168,7 +179,7 @@ class LinuxNetworks:
             engine_id = self._kernel.options.engine_id
             await self._kernel.links.call(lambda: driver.create(self._kernel.route, spec, engine_id))
             return
-        if spec.driver != BRIDGE.name:
+        if spec.driver not in BRIDGED:
             raise PortError("create", f'network driver "{spec.driver}" is not implemented', fault=Fault.NOT_IMPLEMENTED)
         rules = rules_of(spec)
         mtu = mtu_of(spec)
@@ -179,7 +190,7 @@ class LinuxNetworks:
         driver = self._kernel.link_drivers.get(spec.driver)
         if driver is not None:
             await self._kernel.links.call(lambda: driver.remove(self._kernel.route, spec))
-        elif spec.driver == BRIDGE.name:
+        elif spec.driver in BRIDGED:
             await self._kernel.links.call(lambda: self._remove(spec))
         self._kernel.network_names.pop(spec.network_id, None)
 
@@ -234,7 +245,8 @@ class LinuxNetworks:
     def _make_bridge(self, spec: NetworkSpec, name: str, mtu: int) -> Link:
         # The bridge gets its own address; otherwise it would have the lowest of its ports', which changes with the
         # containers.
-        mac_address = ":".join(("02", "42", *(spec.network_id[at : at + 2] for at in range(0, 8, 2))))
+        digits = spec.network_id if len(spec.network_id) != ID_LENGTH else f"{int(spec.network_id[-6:], 36):08x}"
+        mac_address = ":".join(("02", "42", *(digits[at : at + 2] for at in range(0, 8, 2))))
         marked = links.mark(name, marks.alias(spec.network_id, self._kernel.options.engine_id), mac_address)
         netlink.transact(self._kernel.route, [links.new_bridge(name, mtu), marked])
         found = links.find(self._kernel.route, name)
@@ -290,6 +302,8 @@ class LinuxNetworks:
         container that advertises itself as a router must not become the host's (CVE-2020-13401)."""
         name = bridge.replace(".", "/")
         settings = {f"net.ipv4.conf.{name}.route_localnet": "1" if self._kernel.options.firewall else "0"}
+        if spec.driver == OVERLAY.name:  # The host answers for none of its addresses there.
+            settings = {f"net.ipv4.conf.{name}.arp_ignore": "8"}
         # An interface with an MTU below 1280 has neither IPv6 nor settings for it.
         if os.path.isdir(f"/proc/sys/net/ipv6/conf/{bridge}"):
             used = has_ipv6 and gateway_mode(spec, 6) != "isolated"

@@ -14,6 +14,8 @@ import msgspec
 TABLE = "ishmael"
 JUDGED = 0x40000000
 """The bit of a packet's mark with which link_rules.py allows it to pass between two containers of a bridge."""
+MESH_LINK = "vx-ingress"
+"""The device through which the routing mesh passes connections to other nodes (overlays.py)."""
 USER_CHAIN = "user"
 """Checked first for every forwarded packet. The host's administrator fills it, and the engine never writes to it."""
 
@@ -96,6 +98,7 @@ add rule {family} {table} postrouting {ip} saddr @masqueraded {ip} saddr . oifna
 # Before DNAT, which would send a neighbouring host's packet for 127.0.0.1 to a container. The kernel itself drops these
 # packets only if `route_localnet` is off. `loopback0` is the interface through which Windows reaches WSL's loopback.
 _RULES_IPV4 = """
+add rule ip {table} forward oifname "{mesh}" ct status dnat accept
 add rule ip {table} raw ip daddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
 add rule ip {table} raw ip saddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
 add rule ip {table} prerouting fib daddr type local jump publish
@@ -113,7 +116,7 @@ add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type loc
 def base(*, ipv6: bool) -> str:
     """Return everything except elements, as one transaction. Sets, maps and their elements are kept; chains are
     rewritten."""
-    text = _family("ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE)
+    text = _family("ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE, mesh=MESH_LINK)
     if ipv6:
         text += _family("ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(table=TABLE)
     return text

@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import BRIDGE
+from engine.aggregates.values.network_drivers import BRIDGED
 from engine.aggregates.values.sysctls import sysctl_path
 from engine.bulkhead import run_forever
 from engine.drivers.linux.network import marks, namespaces, netlink
@@ -97,7 +97,7 @@ class Kernel:
 
     def connects(self, join: Join) -> bool:
         """Whether a container gets an interface on the network."""
-        return join.network.driver == BRIDGE.name or join.network.driver in self.link_drivers
+        return join.network.driver in BRIDGED or join.network.driver in self.link_drivers
 
     async def pool_settled(self) -> None:
         """Wait until the sandboxes that the pool was creating at the call are in it."""

@@ -34,18 +34,16 @@ class NamedZone(msgspec.Struct, frozen=True, kw_only=True):
 
 def make_zone(records: Iterable[NameRecord]) -> Zone:
     """Records of one name are kept together, without equal addresses: several containers may share an alias."""
-    names: dict[str, list[NameRecord]] = {}
+    names: dict[str, dict[tuple[str, str], NameRecord]] = {}
     pointers: dict[str, dict[str, None]] = {}
     for record in records:
-        same = names.setdefault(record.name.lower(), [])
-        if all((each.ipv4_address, each.ipv6_address) != (record.ipv4_address, record.ipv6_address) for each in same):
-            same.append(record)
+        names.setdefault(record.name.lower(), {}).setdefault((record.ipv4_address, record.ipv6_address), record)
         for address in (record.ipv4_address, record.ipv6_address):
             if address:
                 known = pointers.setdefault(address, {record.container_name: None} if record.container_name else {})
                 known[record.name] = None
     return Zone(
-        names={name: tuple(same) for name, same in names.items()},
+        names={name: tuple(same.values()) for name, same in names.items()},
         pointers={address: tuple(known) for address, known in pointers.items()},
     )
 

@@ -1,0 +1,67 @@
+"""How packets of a cluster's containers travel from one node: what the port `Overlays` makes of the kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.ids import NetworkID
+
+VirtualIPs = Mapping[str, tuple[str, ...]]
+"""A virtual address, and the addresses of the same family that get its connections in turn."""
+
+
+class DataPeer(msgspec.Struct, frozen=True, array_like=True):
+    """A node. number: 1 to 65534, unique in the cluster. address: IPv4."""
+
+    number: int
+    address: str
+
+
+class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
+    """Joins the bridge of an overlay network to those of other nodes. mtu: of the containers' interfaces. remotes: for
+    each address of a container elsewhere, its MAC address and its node."""
+
+    network_id: NetworkID
+    vni: int
+    mtu: int
+    remotes: Mapping[str, tuple[str, DataPeer]] = {}
+
+
+class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
+    """A port that every node answers. local: the endpoints of this node's tasks on the gateway bridge. remote: how many
+    tasks each other node has, by its number."""
+
+    protocol: str
+    port: int
+    target_port: int
+    local: tuple[Endpoint, ...] = ()
+    remote: Mapping[int, int] = {}
+
+    @property
+    def place(self) -> str:
+        return f"{self.port}/{self.protocol}"
+
+
+class Mesh(msgspec.Struct, frozen=True, kw_only=True):
+    """The routing mesh. bridge, subnet: of the gateway bridge. hidden: subnets of clients whose address may mean
+    another host where the task runs; tasks see this node's address instead."""
+
+    vni: int
+    mtu: int
+    bridge: str
+    subnet: str
+    ports: tuple[MeshPort, ...]
+    hidden: tuple[str, ...] = ()
+
+
+class DataPath(msgspec.Struct, frozen=True, kw_only=True):
+    """The default is a node without any. peers: the other nodes. port: UDP, for VXLAN."""
+
+    own: DataPeer = DataPeer(0, "")
+    peers: tuple[DataPeer, ...] = ()
+    port: int = 0
+    tunnels: tuple[Tunnel, ...] = ()
+    mesh: Mesh | None = None

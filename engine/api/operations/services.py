@@ -1,0 +1,165 @@
+"""What the routes of services and tasks do. Source: moby daemon/cluster/services.go, tasks.go, filters.go."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.cluster_catalog import SERVICE
+from engine.aggregates.decider import Cause, Command, Reason, Rejected
+from engine.aggregates.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
+from engine.aggregates.task import Phase, TaskState
+from engine.aggregates.values.cluster import ID_BYTES, new_id
+from engine.aggregates.values.service import Revision, ServiceID, ServiceSpec
+from engine.api.context import ApiContext, SwarmManager
+from engine.api.filters import Filters
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import EngineRequest
+from engine.api.params import Query, cause_of, forgiven_credentials
+from engine.api.shapes.services import ServiceShapes, Shape, desired_state, node_of
+from engine.api.shapes.swarm import matches_labels
+from engine.planning import random_names
+from engine.planning.services.draft import Freshness
+from engine.planning.services.networks import NODE_NETWORKS
+from engine.planning.services.references import resolved_spec
+from engine.planning.services.specs import checked_spec
+
+DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)})
+PLANNED_S = 1.0
+"""A client that inspects its service at once should see ports and tasks, so `create` waits this long for them."""
+TASKS_AT_ONCE = 500
+
+
+class ServiceOperations:
+    """For one request. Methods raise Rejected and PortError."""
+
+    def __init__(self, context: ApiContext, manager: SwarmManager) -> None:
+        self._context = context
+        self._manager = manager
+        self._views = manager.views
+        self.shapes = ServiceShapes(manager.views, manager.open)
+
+    def find(self, reference: str) -> ServiceState:
+        return self._views.services.find(reference, lambda service: service.is_present)
+
+    def find_task(self, reference: str) -> tuple[TaskState, ServiceState]:
+        """reference: an id, its prefix, or the task's name."""
+        tasks = self._views.tasks
+        task = tasks.get(reference.rpartition(".")[2]) or tasks.by_prefix(reference)
+        if task is None:
+            raise Rejected(Reason.NOT_FOUND, f"task {reference} not found")
+        return task, self._views.services.find(task.service_id)
+
+    def services(self, filters: Filters, *, status: bool) -> list[Shape]:
+        filters.validate({"name", "id", "label", "mode", "runtime"})
+        return [
+            self.shapes.service(service, status=status)
+            for service in self._views.services
+            if service.is_present
+            and filters.prefix("name", service.name)
+            and filters.prefix("id", service.id)
+            and filters.exact("mode", service.spec.mode.name)
+            and filters.exact("runtime", "container")
+            and matches_labels(filters.get("label"), service.spec.labels)
+        ]
+
+    async def tasks(self, filters: Filters) -> list[Shape]:
+        filters.validate({"name", "id", "label", "service", "node", "desired-state", "_up-to-date", "runtime"})
+        views, desired = self._views, {state.lower() for state in filters.get("desired-state")}
+        if unknown := desired - DESIRED_STATES:
+            raise Rejected(Reason.INVALID, f"Invalid desired-state filter: '{min(unknown)}'")
+        nodes = {views.nodes.find(reference).id for reference in filters.get("node")}
+        named = {service.id: service for service in map(self.find, filters.get("service"))}
+        found: list[tuple[TaskState, ServiceState]] = []
+        for service in named.values() or views.services:
+            if not (
+                matches_labels(filters.get("label"), service.spec.labels) and filters.exact("runtime", "container")
+            ):
+                continue
+            freshness = Freshness(views, service) if "_up-to-date" in filters else None
+            found += (
+                (task, service)
+                for task in views.tasks.of(service.id)
+                if (not nodes or node_of(task, service) in nodes)
+                and (not desired or desired_state(task, service) in desired)
+                and filters.prefix("id", task.id)
+                and filters.prefix("name", task.name_in(service.name))
+                and (freshness is None or freshness.is_current(task))
+            )
+        shapes: list[Shape] = []
+        for start in range(0, len(found), TASKS_AT_ONCE):
+            shapes += itertools.starmap(self.shapes.task, found[start : start + TASKS_AT_ONCE])
+            await trio.lowlevel.checkpoint()
+        return shapes
+
+    async def create(self, request: EngineRequest) -> ServiceID:
+        entropy, spec = self._context.entropy, await decode_body(request, ServiceSpec)
+        spec = self._checked(replace(spec, name=spec.name or random_names.generate(entropy.below)))
+        service_id = ServiceID(new_id(entropy.token(ID_BYTES)))
+        await self._manager.execute(
+            ReserveName(kind=NameKind.SERVICE, name=spec.name.lower(), owner=service_id),
+            CreateService(service_id=service_id, at=self._context.clock.now_ns(), revision=self._sealed(spec, request)),
+            cause=cause_of(request),
+        )
+        if spec.endpoint.ports or spec.mode.slots:
+            with trio.move_on_after(PLANNED_S):
+                await self._manager.until(SERVICE, service_id, lambda now: now.ports or now.tasks_made)
+        return service_id
+
+    async def update(self, reference: str, version: int, request: EngineRequest) -> None:
+        spec, query, at = await decode_body(request, ServiceSpec), Query.of(request), self._context.clock.now_ns()
+        service, rollback = self.find(reference), query.text("rollback") or "none"
+        if rollback not in ("none", "previous"):
+            raise Rejected(Reason.INVALID, f"unrecognized rollback option {rollback}")
+        source = {"spec": service.version, "previous-spec": service.previous}.get(
+            query.text("registryAuthFrom") or "spec"
+        )
+        if not source:
+            raise Rejected(
+                Reason.INVALID,
+                "unsupported registryAuthFrom value" if source is None else "service does not have a previous spec",
+            )
+        command: Command = RollBackService(service_id=service.id, at=at, version=version)
+        if rollback == "none":
+            revision = self._sealed(self._checked(spec, service.id), request, service.revisions.values())
+            revision = replace(revision, auth=revision.auth or service.revisions[source].auth)
+            command = UpdateService(service_id=service.id, at=at, version=version, revision=revision)
+        elif service.previous:
+            resolved_spec(self._views, service.revisions[service.previous].spec, service.id)
+        await self._manager.execute(command, cause=cause_of(request))
+
+    async def remove(self, reference: str, cause: Cause) -> None:
+        service = self.find(reference)
+        await self._manager.execute(
+            RemoveService(service_id=service.id, at=self._context.clock.now_ns()),
+            ReleaseName(kind=NameKind.SERVICE, name=service.name.lower(), owner=service.id),
+            cause=cause,
+        )
+
+    def _checked(self, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+        spec = checked_spec(spec)
+        known = {*NODE_NETWORKS, *(network.name for network in self._views.networks)}
+        for target in set(spec.network_ids) - known:
+            local = self._context.views.networks.get(target) or self._context.views.networks.named(target)
+            if local is not None and not local.settings.of_swarm:
+                raise Rejected(
+                    Reason.FORBIDDEN,
+                    f"The network {local.settings.name} cannot be used with services. Only networks scoped to the "
+                    "swarm can be used, such as those created with the overlay driver.",
+                )
+        return resolved_spec(self._views, spec, service_id)
+
+    def _sealed(self, spec: ServiceSpec, request: EngineRequest, earlier: Iterable[Revision] = ()) -> Revision:
+        manager, plain = self._manager, msgspec.json.encode(spec.container.env)
+        env = next((each.env for each in earlier if each.env and manager.open(each.env) == plain), None)
+        credentials = forgiven_credentials(request)
+        return Revision(
+            spec=spec.with_container(replace(spec.container, env=())),
+            env=env or (manager.seal(plain) if spec.container.env else None),
+            auth=manager.seal(msgspec.msgpack.encode(credentials)) if credentials and credentials.secret else None,
+        )

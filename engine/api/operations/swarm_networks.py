@@ -1,0 +1,112 @@
+"""The cluster's part of `/networks`, on a manager (SWM-24)."""
+
+from __future__ import annotations
+
+import contextlib
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.cluster_catalog import SWARM_NETWORK
+from engine.aggregates.decider import Cause, Reason, Rejected
+from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.values.cluster import ID_BYTES, new_id
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.api.context import ApiContext, SwarmManager
+from engine.planning import config_networks, ipam
+from engine.planning.network_requests import CreateNetworkBody
+from engine.planning.networks import PREDEFINED_NAMES
+from engine.planning.services.networks import NODE_NETWORKS, create_swarm_network, data_address, remove_swarm_network
+
+ATTEMPTS = 20
+REPORTS_S = 2.0
+
+
+class SwarmNetworks:
+    """For one request. Methods raise Rejected and PortError."""
+
+    def __init__(self, context: ApiContext, manager: SwarmManager) -> None:
+        self._context = context
+        self._manager = manager
+        self._views = manager.views
+
+    def all(self) -> list[NetworkState]:
+        """Return the networks in the form of local ones, with the endpoints on this node."""
+        return [self._as_local(network) for network in self._views.networks]
+
+    def find(self, reference: str) -> NetworkState:
+        if reference in NODE_NETWORKS:
+            settings = NetworkSettings(name=reference, driver=reference, of_swarm=True)
+            return NetworkState(network_id=NetworkID(reference), settings=settings, predefined=True)
+        return self._as_local(self._views.networks.find(reference))
+
+    def _as_local(self, network: SwarmNetworkState) -> NetworkState:
+        copy = self._context.views.networks.get(network.id) or NetworkState(
+            network_id=network.id, settings=network.settings
+        )
+        return replace(copy, status=NetworkStatus.READY, created_at=network.created_at)
+
+    def details(self, network_id: str, *, verbose: bool) -> dict[str, object]:
+        """Return the nodes that have the network, and with `verbose` its services."""
+        views, network = self._views, self._views.networks.get(network_id)
+        nodes = {guest.node_id for guest in network.guests.values()} if network is not None else set()
+        addresses = {node.id: data_address(node) for node in views.nodes}
+        services = {}
+        for service in views.services:
+            tasks = [task for task in views.tasks.of(service.id) if task.occupies and network_id in task.addresses]
+            nodes.update(task.node_id for task in tasks)
+            if tasks and verbose:
+                services[service.name] = {
+                    "VIP": service.vips.get(network_id, ("",))[0],
+                    "Ports": [f"Target: {port.target_port}, Publish: {port.published_port}" for port in service.ports],
+                    "Tasks": [
+                        {
+                            "Name": task.name_in(service.name),
+                            "EndpointIP": task.addresses[network_id][0],
+                            "Info": {"Host IP": addresses.get(task.node_id, "")},
+                        }
+                        for task in tasks
+                    ],
+                }
+        peers = [{"Name": key, "IP": address} for key, address in addresses.items() if key in nodes]
+        return {name: value for name, value in (("Peers", peers), ("Services", services)) if value}
+
+    async def create(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
+        context = self._context
+        local = context.views.networks.named(body.name)
+        if body.name in {*PREDEFINED_NAMES, GATEWAY_NETWORK}:
+            raise Rejected(Reason.FORBIDDEN, f"{body.name} is a pre-defined network and cannot be created")
+        if local is not None and not local.settings.of_swarm:
+            raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
+        config_networks.check(body)
+        ipam.check_drivers(body, context.ports.networks.drivers)
+        network_id = NetworkID(new_id(context.entropy.token(ID_BYTES)))
+        for _ in range(ATTEMPTS):
+            commands = create_swarm_network(self._views, body, network_id, context.clock.now_ns())
+            with contextlib.suppress(Rejected):  # See `unique_names`.
+                await self._manager.execute(*commands, cause=cause)
+                return network_id
+            await self._manager.refresh()
+        raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
+
+    def is_unused(self, network_id: str) -> bool:
+        """Whether `prune` removes the network."""
+        try:
+            network = self._views.networks.find(network_id)
+            remove_swarm_network(self._views, network)
+        except Rejected:
+            return False
+        return not (network.ingress or network.guests)
+
+    async def remove(self, network_id: str, cause: Cause) -> None:
+        """A container that has just ended counts as running until its node has reported that, so the removal waits a
+        moment for such reports."""
+        with trio.move_on_after(REPORTS_S):
+            await self._manager.until(
+                SWARM_NETWORK, network_id, lambda now: not any(guest.names for guest in now.guests.values())
+            )
+        await self._manager.execute(
+            *remove_swarm_network(self._views, self._views.networks.find(network_id)), cause=cause
+        )

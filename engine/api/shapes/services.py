@@ -1,0 +1,162 @@
+"""Services and tasks in Docker's shape. Source: Engine API `Service`, `Task`; moby daemon/cluster/convert."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.node import NodeStatus
+from engine.aggregates.service import ServiceState
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.task import Phase, TaskState, container_of
+from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.service import ServiceSpec
+from engine.api.shapes.nodes import generic_resources
+from engine.api.shapes.swarm import meta
+from engine.api.shapes.times import rfc3339_nano
+from engine.planning.services.containers import generic_claims
+from engine.planning.services.specs import with_defaults
+from engine.projections.cluster import ClusterViews
+
+Shape = dict[str, Any]
+MESSAGES = {
+    Phase.PENDING: "pending task scheduling",
+    Phase.ASSIGNED: "scheduler assigned task to node",
+    Phase.READY: "prepared",
+    Phase.RUNNING: "started",
+    Phase.COMPLETE: "finished",
+    Phase.FAILED: "started",
+    Phase.REJECTED: "preparing",
+}
+"""For the other phases, the message is their name."""
+
+
+class ServiceShapes:
+    """For one response: each revision is decrypted and converted once."""
+
+    def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
+        self._views = views
+        self._decrypt = decrypt
+        self._templates: dict[tuple[str, int], Shape] = {}
+
+    def service(self, state: ServiceState, *, defaults: bool = False, status: bool = False) -> Shape:
+        spec = state.revisions[state.version].opened(self._decrypt)
+        vips = [
+            {"NetworkID": key, "Addr": address}
+            for key, held in state.vips.items()
+            for address in self._with_prefixes(key, held)
+        ]
+        shape = {
+            "ID": state.id,
+            **meta(state.version, state.created_at, state.updated_at),
+            "Spec": _spec(with_defaults(spec) if defaults else spec),
+            "Endpoint": {"Spec": spec.endpoint_spec or {}, **_filled(Ports=state.ports, VirtualIPs=vips)},
+        }
+        if state.previous:
+            shape["PreviousSpec"] = _spec(state.revisions[state.previous].opened(self._decrypt))
+        if (update := state.update) is not None:
+            shape["UpdateStatus"] = _filled(
+                State=update.state.value,
+                StartedAt=rfc3339_nano(update.started_at),
+                CompletedAt=update.completed_at and rfc3339_nano(update.completed_at),
+                Message=update.message,
+            )
+        if spec.mode.is_job:
+            shape["JobStatus"] = {
+                "JobIteration": {"Index": state.version - 1},
+                "LastExecution": rfc3339_nano(state.updated_at),
+            }
+        if status:
+            shape["ServiceStatus"] = self._status(state)
+        return shape
+
+    def _status(self, state: ServiceState) -> Shape:
+        """A task on a node that is down does not count as running, whatever that node has reported last."""
+        mode, nodes = state.spec.mode, self._views.nodes
+        tasks = [task for task in self._views.tasks.of(state.id) if not mode.is_job or task.revision == state.version]
+        completed = sum(mode.is_job and task.seen.phase is Phase.COMPLETE for task in tasks)
+        desired = len({task.slot for task in tasks if task.is_wanted}) - completed if mode.is_global else mode.slots
+        if mode.replicated_job is not None:
+            desired = min(desired - completed, mode.replicated_job.max_concurrent or desired)
+        hosts = (nodes.get(task.node_id) for task in tasks if task.is_running)
+        running = sum(node is not None and node.status is not NodeStatus.DOWN for node in hosts)
+        return {"RunningTasks": running, "DesiredTasks": max(0, desired), "CompletedTasks": completed}
+
+    def task(self, state: TaskState, service: ServiceState) -> Shape:
+        key, seen = (service.id, state.revision), state.seen
+        if key not in self._templates:
+            self._templates[key] = _spec(service.revisions[state.revision].opened(self._decrypt))["TaskTemplate"]
+        container = {"ContainerID": container_of(state.id), "PID": seen.pid, "ExitCode": seen.exit_code}
+        networks = filter(None, map(self._views.networks.get, state.addresses))
+        return {
+            "ID": state.id,
+            **meta(state.version, state.created_at, state.updated_at),
+            "Labels": {},
+            "Spec": self._templates[key],
+            "ServiceID": service.id,
+            "Status": {
+                "Timestamp": rfc3339_nano(state.seen_at),
+                "State": seen.phase.value,
+                "Message": MESSAGES.get(seen.phase, seen.phase.value),
+                **_filled(Err=seen.error, ContainerStatus=seen.has_container and container),
+                "PortStatus": _filled(Ports=seen.ports),
+            },
+            "DesiredState": desired_state(state, service),
+            **_filled(
+                Slot=state.slot_number,
+                NodeID=node_of(state, service),
+                NetworksAttachments=[
+                    {"Network": _network(each), "Addresses": self._with_prefixes(each.id, state.addresses[each.id])}
+                    for each in networks
+                ],
+                GenericResources=generic_resources(generic_claims(state.claims)),
+                JobIteration=service.spec.mode.is_job and {"Index": state.revision - 1},
+            ),
+        }
+
+    def _with_prefixes(self, network_id: str, addresses: Sequence[str]) -> list[str]:
+        network = self._views.networks.get(network_id)
+        pairs = zip(addresses, network.pools if network is not None else (), strict=False)
+        return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs]
+
+
+def desired_state(task: TaskState, service: ServiceState) -> str:
+    return "complete" if task.desired is Phase.RUNNING and service.spec.mode.is_job else task.desired.value
+
+
+def node_of(task: TaskState, service: ServiceState) -> str:
+    """The task of a global service has its node before it is assigned."""
+    return task.slot if service.spec.mode.is_global else task.node_id
+
+
+def _filled(**fields: object) -> Shape:
+    return {name: value for name, value in fields.items() if value}
+
+
+def _spec(spec: ServiceSpec) -> Shape:
+    """With the fields that Go writes even if they are empty."""
+    shape: Shape = {"Name": spec.name, "Labels": {}, **msgspec.to_builtins(spec)}
+    shape["TaskTemplate"].setdefault("ForceUpdate", 0)
+    for name in shape.keys() & {"UpdateConfig", "RollbackConfig"}:
+        shape[name] = {"Parallelism": 0, "MaxFailureRatio": 0, **shape[name]}
+    return shape
+
+
+def _network(state: SwarmNetworkState) -> Shape:
+    settings = state.settings
+    pools = [_filled(Subnet=pool.subnet, Range=pool.ip_range, Gateway=pool.gateway) for pool in settings.pools]
+    return {
+        "ID": state.id,
+        **meta(1, state.created_at, state.created_at),
+        "Spec": {
+            "Name": settings.name,
+            "Labels": settings.labels,
+            "DriverConfiguration": {"Name": settings.driver},
+            **_filled(IPv6Enabled=settings.enable_ipv6, Internal=settings.internal, Attachable=settings.attachable),
+            "Scope": "swarm",
+        },
+        "DriverState": {"Name": settings.driver, "Options": settings.options},
+        "IPAMOptions": {"Driver": {"Name": settings.ipam_driver}, "Configs": pools},
+    }

@@ -1,0 +1,46 @@
+"""Ports that only a node of a cluster needs. Their drivers are loaded at their first use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from engine.aggregates.values.data_path import DataPath, VirtualIPs
+
+
+class Overlays(Protocol):
+    """The ways between the nodes. The bridges of overlay networks are made by the port `Networks`."""
+
+    async def apply(self, path: DataPath) -> Mapping[str, str]:
+        """Make the kernel match, and restore what somebody has removed. Open connections stay. Idempotent.
+
+        Returns what does not work, by the id of a network or the place of a port; the rest is applied.
+        """
+        ...
+
+    async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
+        """Replace the virtual addresses in a sandbox. One without backends refuses connections. withdraws: some
+        backends are gone, so their UDP flows must move to others. Raises PortError."""
+        ...
+
+
+class MemoryFiles(Protocol):
+    """Files that never reach a disk and outlive the engine, as containers do. Each owner has a folder. Methods raise
+    PortError."""
+
+    def write(self, owner: str, name: str, data: bytes, *, uid: int = 0, gid: int = 0, mode: int = 0o600) -> str:
+        """Replace a file as a whole, and return its path. uid, gid: as containers see them."""
+        ...
+
+    def read(self, owner: str, name: str) -> bytes | None: ...
+
+    def owners(self) -> Sequence[str]: ...
+
+    def discard(self, owner: str) -> None:
+        """Idempotent."""
+        ...
+
+
+class SwarmDrivers(NamedTuple):
+    overlays: Overlays
+    files: MemoryFiles

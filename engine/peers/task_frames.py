@@ -1,0 +1,68 @@
+"""The messages about tasks, after the first frames `TasksHello`, `LogsWanted` and `LogsHello` (frames.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated
+
+import msgspec
+
+from engine.aggregates.decider import Reason
+from engine.aggregates.task import Observation
+from engine.aggregates.values.service import TaskID
+from engine.peers.frames import LogsWanted, Refused
+from engine.planning.services.items import AnyItem
+
+QUIET_S = 5.0
+"""A manager sends a frame at least this often, because the kernel of a frozen one would keep the connection open."""
+REPORTS_MAX = 100
+ERROR_LENGTH_MAX = 1024
+ShortText = Annotated[str, msgspec.Meta(max_length=255)]
+ShortTexts = Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=64)]
+
+
+class ItemChanges(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Changes of a node's assignments since the connection began. None removes an item. is_last: the node has a
+    complete state after this frame, and acts on it."""
+
+    items: Mapping[str, AnyItem | None]
+    is_last: bool
+
+
+class TaskReports(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    seen: Annotated[dict[TaskID, Observation], msgspec.Meta(max_length=REPORTS_MAX)]
+
+
+class GuestReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A plain container is on a network, or has left it. network: its name or id. See `Guest` for wanted and names."""
+
+    network: ShortText
+    container_id: ShortText
+    wanted: ShortTexts = ()
+    names: ShortTexts = ()
+    has_left: bool = False
+
+
+class GuestAnswer(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """network_id: "" if the report was refused."""
+
+    report: GuestReport
+    network_id: str = ""
+    reason: Reason = Reason.SYSTEM
+    words: str = ""
+
+
+class LogLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """lines: (text, stream, time, attributes). error: why the task's log cannot be read. The receiver answers each
+    frame with `true` when it has passed it on. None instead of a frame ends the node's logs."""
+
+    task_id: TaskID
+    lines: tuple[tuple[str, str, str, Mapping[str, str] | None], ...] = ()
+    error: str = ""
+
+
+ToNode = ItemChanges | GuestAnswer | LogsWanted | Refused
+TO_NODE: msgspec.msgpack.Decoder[ToNode] = msgspec.msgpack.Decoder(ToNode)
+FROM_NODE: msgspec.msgpack.Decoder[TaskReports | GuestReport] = msgspec.msgpack.Decoder(TaskReports | GuestReport)
+LOG_LINES: msgspec.msgpack.Decoder[LogLines | None] = msgspec.msgpack.Decoder(LogLines | None)
+RECEIPT = msgspec.msgpack.Decoder(bool)

@@ -1,0 +1,161 @@
+"""Computes what each node must know from the cluster's views. Every manager computes the same at the same position.
+
+A node gets the specs, secrets and networks of its own tasks only, and only while those have not ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Mapping
+
+from engine.aggregates.decider import Rejected
+from engine.aggregates.node import NodeState
+from engine.aggregates.service import ServiceState
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.task import TaskState, container_of
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.data_path import DataPeer
+from engine.aggregates.values.ids import NetworkID, short
+from engine.aggregates.values.network_drivers import overlay_mtu
+from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.service import Revision, ServiceSpec
+from engine.planning.services.items import (
+    PEERS,
+    AnyItem,
+    Backend,
+    BackendsItem,
+    FileItem,
+    NetworkItem,
+    PeersItem,
+    PortsItem,
+    SpecItem,
+    TaskItem,
+    spec_key,
+)
+from engine.planning.services.networks import data_address
+from engine.planning.services.templates import TaskTemplates
+from engine.projections.cluster import ClusterViews
+
+
+class Assignments:
+    """decrypt: opens the values in the log. Items that several nodes get are computed once."""
+
+    def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
+        self._views = views
+        self._decrypt = decrypt
+        self._basis: object = None
+        self._services: dict[str, tuple[object, dict[str, BackendsItem | PortsItem]]] = {}
+        self._everywhere: dict[str, AnyItem] = {}
+        self._on_network: dict[str, dict[str, AnyItem]] = {}
+        self._visited: dict[str, set[str]] = {}
+        self._peers = PeersItem()
+
+    def of(self, node_id: NodeID, known: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
+        """known: the last result for this node, whose specs and files never change and are not decrypted again."""
+        views = self._views
+        if views.nodes.get(node_id) is None:
+            return {}
+        self._refresh()
+        items, network_ids = dict(self._everywhere), set(self._visited.get(node_id, ()))
+        for task in views.tasks.of(node_id):
+            service = views.services.get(task.service_id)
+            assert service is not None, "a service ends after its tasks"
+            items[task.id] = TaskItem(task=task, is_balanced=bool(service.vips) or service.id in self._everywhere)
+            if task.occupies and (key := spec_key(task)) not in items:
+                revision = service.revisions[task.revision]
+                items[key] = known.get(key) or self._spec(revision)
+                network_ids.update(revision.spec.network_ids)
+                for reference in revision.spec.container.references:
+                    if file := known.get(reference.id) or self._file(reference.id):
+                        items[reference.id] = file
+        for network_id in sorted(network_ids):
+            items |= self._on_network.get(network_id, {})
+        if network_ids or self._everywhere:
+            items[PEERS] = self._peers
+        return items
+
+    def _spec(self, revision: Revision) -> SpecItem:
+        credentials = self._decrypt(revision.auth) if revision.auth is not None else b""
+        return SpecItem(spec=revision.opened(self._decrypt), credentials=credentials)
+
+    def _file(self, key: str) -> FileItem | None:
+        state = self._views.secrets.get(key) or self._views.configs.get(key)
+        if state is None or state.value is None:
+            return None
+        data = state.value if isinstance(state.value, bytes) else self._decrypt(state.value)
+        return FileItem(data=data, templating=state.templating.name if state.templating else "")
+
+    def _refresh(self) -> None:
+        views = self._views
+        basis = (views.nodes.revision, views.networks.revision, views.services.revision, views.tasks.revision)
+        if basis == self._basis:
+            return
+        if (peers := _peers(views)) != self._peers:
+            self._peers = peers
+        self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in views.networks}
+        self._everywhere, self._visited, earlier, self._services = {}, {}, self._services, {}
+        for network in views.networks:
+            for guest in network.guests.values():
+                self._visited.setdefault(guest.node_id, set()).add(network.id)
+        for service in views.services:
+            inputs, kept = (service, views.tasks.revision_of(service.id)), earlier.get(service.id)
+            items = kept[1] if kept is not None and kept[0] == inputs else _of_service(views, service)
+            self._services[service.id] = inputs, items
+            for key, item in items.items():
+                (self._everywhere if isinstance(item, PortsItem) else self._on_network.get(item.network_id, {}))[
+                    key
+                ] = item
+        self._basis = basis
+
+
+def _peers(views: ClusterViews) -> PeersItem:
+    ingress = next((network for network in views.networks if network.ingress), SwarmNetworkState(id=NetworkID("")))
+    return PeersItem(
+        peers={
+            node.id: DataPeer(node.number, address)
+            for node in views.nodes
+            if node.number and (address := data_address(node))
+        },
+        port=views.cluster.data_path_port if views.cluster else 0,
+        mesh_vni=ingress.vni,
+        mesh_mtu=overlay_mtu(ingress.settings.options),
+    )
+
+
+def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, BackendsItem | PortsItem]:
+    backends: dict[str, list[Backend]] = {network_id: [] for network_id in service.vips}
+    serving: Counter[NodeID] = Counter()
+    for task in views.tasks.of(service.id):
+        if not task.occupies:
+            continue
+        spec, serves = service.revisions[task.revision].spec, task.is_wanted and task.is_running
+        if serves and spec.needs_ingress:
+            serving[task.node_id] += 1
+        for network_id, addresses in task.addresses.items():
+            names = _names(task, spec, views.nodes.get(task.node_id)) if task.is_wanted else ()
+            backends.setdefault(network_id, []).append(Backend(task.node_id, addresses, names, serves))
+    aliases = {network.target: network.aliases for network in service.spec.task_template.networks}
+    items: dict[str, BackendsItem | PortsItem] = {
+        f"{key}/{service.id}": BackendsItem(
+            network_id=key,
+            names=(service.name, *aliases.get(key, ())),
+            vips=service.vips.get(key, ()),
+            backends=tuple(found),
+        )
+        for key, found in backends.items()
+    }
+    if ports := tuple(port for port in service.ports if port.is_ingress):
+        subnets = tuple(
+            pool.subnet for network in filter(None, map(views.networks.get, backends)) for pool in network.pools
+        )
+        items[service.id] = PortsItem(ports=ports, serving=dict(serving), subnets=subnets)
+    return items
+
+
+def _names(task: TaskState, spec: ServiceSpec, node: NodeState | None) -> tuple[str, ...]:
+    names = (task.name_in(spec.name), short(container_of(task.id)))
+    if spec.container.hostname and node is not None:
+        with contextlib.suppress(Rejected):  # The task's node reports it.
+            return (*names, TaskTemplates(spec, task, node.description).hostname())
+    return names

@@ -1,0 +1,61 @@
+"""Takes tasks from nodes that are lost, drained, or no longer satisfy their constraints (SWM-20, SWM-21)."""
+
+from __future__ import annotations
+
+from engine.aggregates.node import STOPPED, NodeState, NodeStatus
+from engine.aggregates.task import Phase, TaskState
+from engine.aggregates.values.cluster import HOUR_NS, SECOND_NS, Availability
+from engine.planning.services.constraints import broken_constraint
+from engine.planning.services.draft import Draft
+
+RETURN_NS = 15 * SECOND_NS
+"""Containers outlive their engine. One that has stopped in order keeps its tasks if it returns within this time."""
+ORPHANED_NS = 24 * HOUR_NS
+
+
+def evict(draft: Draft) -> None:
+    """Shut down the tasks that cannot stay where they are. slots.py replaces them."""
+    spec = draft.service.spec
+    for task in draft.some(draft.tasks):
+        if task.is_wanted and not task.has_ended and (reason := _objection(draft, task)):
+            # The task of a job may have done its work, or may still do it. Only the policy can allow a second one.
+            once = spec.mode.is_job and task.occupies and spec.restart.condition == "none"
+            draft.want(task, Phase.SHUTDOWN, reason, gives_up=once)
+
+
+def _objection(draft: Draft, task: TaskState) -> str:
+    if not task.node_id:
+        return "" if draft.may_fill(task.slot) else "its node is no longer eligible"
+    node = draft.views.nodes.get(task.node_id)
+    if node is None:
+        return "its node was removed"
+    if is_lost(draft, node):
+        return f"its node is down: {node.message}"
+    if node.spec.availability is Availability.DRAIN:
+        return "its node is drained"
+    broken, update = broken_constraint(node, draft.service.spec.placement), draft.service.update
+    # An update that brings a new constraint moves the tasks at its own pace.
+    if broken and (broken in draft.spec_of(task).placement.constraints or (update and update.completed_at)):
+        return f"its node no longer satisfies {broken}"
+    return ""
+
+
+def is_lost(draft: Draft, node: NodeState | None) -> bool:
+    """Whether no reports are expected of a node."""
+    if node is None or node.status is not NodeStatus.DOWN:
+        return node is None
+    return node.message != STOPPED or draft.has_come(node.down_at + RETURN_NS)
+
+
+def end_unattended(draft: Draft) -> None:
+    """End unwanted tasks whose end no node will report."""
+    for task in draft.some(draft.tasks):
+        if task.is_wanted or task.has_ended:
+            continue
+        node = draft.views.nodes.get(task.node_id)
+        if not task.node_id:
+            draft.report(task, Phase.SHUTDOWN, task.seen.error)
+        elif node is None or (
+            is_lost(draft, node) and (task.desired is Phase.REMOVE or draft.has_come(node.down_at + ORPHANED_NS))
+        ):
+            draft.report(task, Phase.ORPHANED)

@@ -1,0 +1,106 @@
+"""What a node is assigned: items by key. A manager sends only the items that have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+import msgspec
+
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.task import TaskState
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.data_path import DataPeer
+from engine.aggregates.values.service import PortConfig, ServiceSpec
+
+
+class _Item(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(***)"
+
+
+class TaskItem(_Item, frozen=True, kw_only=True):
+    """Key: the task's id. is_balanced: whether other nodes may still send new connections to it."""
+
+    task: TaskState
+    is_balanced: bool = False
+
+
+class SpecItem(_Item, frozen=True, kw_only=True):
+    """Key: `spec_key`. With its environment. credentials: for the registry, msgpack."""
+
+    spec: ServiceSpec
+    credentials: bytes = b""
+
+
+class FileItem(_Item, frozen=True, kw_only=True):
+    """Key: the id of a secret or config. templating: the name of its driver, or ""."""
+
+    data: bytes
+    templating: str = ""
+
+
+class NetworkItem(_Item, frozen=True, kw_only=True):
+    """Key: the network's id."""
+
+    network: SwarmNetworkState
+
+
+class Backend(msgspec.Struct, frozen=True, array_like=True):
+    """A task on a network. serves: whether it gets connections to its service."""
+
+    node_id: NodeID
+    addresses: tuple[str, ...]
+    names: tuple[str, ...]
+    serves: bool
+
+
+class BackendsItem(_Item, frozen=True, kw_only=True):
+    """Key: `<network>/<service>`. A service on one network. names: its own and its aliases. vips: none for dnsrr."""
+
+    network_id: str
+    names: tuple[str, ...]
+    vips: tuple[str, ...]
+    backends: tuple[Backend, ...]
+
+
+class PortsItem(_Item, frozen=True, kw_only=True):
+    """Key: the service's id. Its ports in the routing mesh. serving: how many tasks each node has. subnets: of the
+    networks of its tasks."""
+
+    ports: tuple[PortConfig, ...]
+    serving: Mapping[NodeID, int]
+    subnets: tuple[str, ...]
+
+
+class PeersItem(_Item, frozen=True, kw_only=True):
+    """Key: PEERS. port: UDP, for VXLAN. mesh_vni, mesh_mtu: of the ingress network."""
+
+    peers: Mapping[NodeID, DataPeer] = {}
+    port: int = 0
+    mesh_vni: int = 0
+    mesh_mtu: int = 0
+
+
+PEERS = "peers"
+RouteItem = NetworkItem | BackendsItem | PortsItem | PeersItem
+AnyItem = TaskItem | SpecItem | FileItem | RouteItem
+ItemT = TypeVar("ItemT", bound=AnyItem)
+
+
+def spec_key(task: TaskState) -> str:
+    return f"{task.service_id}@{task.revision}"
+
+
+class Assigned:
+    """The items that a node has."""
+
+    def __init__(self, items: Mapping[str, AnyItem]) -> None:
+        self.items = items
+
+    def get(self, kind: type[ItemT], key: str) -> ItemT | None:
+        item = self.items.get(key)
+        return item if isinstance(item, kind) else None
+
+    def all(self, kind: type[ItemT]) -> dict[str, ItemT]:
+        return {key: item for key, item in self.items.items() if isinstance(item, kind)}

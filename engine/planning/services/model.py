@@ -1,0 +1,100 @@
+"""A cluster in memory: the real deciders, views and planners, with nodes that do at once what they are told.
+
+`replay fork` looks at a change with it before the change is made, and tests and benchmarks run the planners on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
+from engine.aggregates.decider import Cause, Command, Recorded
+from engine.aggregates.node import NodeStatus
+from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
+from engine.aggregates.values.service import ServiceSpec
+from engine.planning.services.orchestrator import Orchestrator
+from engine.projections.cluster import ClusterViews
+from engine.projections.states import States
+
+Behaviour = Callable[[TaskState, ServiceSpec], Phase]
+"""Returns the phase that a task reaches once it may run."""
+_CAUSE = Cause(actor="model", correlation="model")
+
+
+def succeeds(_task: TaskState, spec: ServiceSpec) -> Phase:
+    return Phase.COMPLETE if spec.mode.is_job else Phase.RUNNING
+
+
+class ClusterModel:
+    """now: UTC ns. log: the events of each transaction since the model was made. Names are not reserved."""
+
+    def __init__(self, now: int, behaviour: Behaviour = succeeds) -> None:
+        self.now = now
+        self.behaviour = behaviour
+        self.views = ClusterViews.empty()
+        self.log: list[list[Recorded]] = []
+        self._orchestrator = Orchestrator(self.views)
+        self._by_kind = {kind: view for view in self.views.all() if isinstance(view, States) for kind in view.kinds}
+        self._deciders = {
+            command: each for each in CLUSTER_DECIDERS if each.name in self._by_kind for command in each.commands
+        }
+
+    def put(self, stream: str, state: object) -> None:
+        """Set the state of a stream."""
+        if (view := self._by_kind.get(stream.partition(":")[0])) is not None:
+            view.settle(stream, state)
+
+    def follow(self, transaction: list[Recorded]) -> None:
+        for recorded in transaction:
+            self._by_kind[recorded.kind].apply(recorded)
+            self.now = recorded.time_ns
+        self.log.append(transaction)
+
+    def execute(self, *commands: Command) -> None:
+        """Raises Rejected; then nothing has changed."""
+        states: dict[str, object] = {}
+        transaction = []
+        for command in commands:
+            if (decider := self._deciders.get(type(command))) is None:
+                continue
+            stream = decider.stream(command.key)
+            state = states.get(stream) or self._by_kind[decider.name].before(stream, 0)
+            for event in decider.decide(state, command):
+                state = states[stream] = decider.evolve(state, event)
+                transaction.append(
+                    Recorded(position=0, stream=stream, version=0, time_ns=self.now, cause=_CAUSE, event=event)
+                )
+        if transaction:
+            self.follow(transaction)
+
+    def plan(self) -> bool:
+        """Execute the leader's next transaction. Return whether there was one."""
+        commands = next(filter(None, (planner(self.now) for _, planner in self._orchestrator.round())), ())
+        self.execute(*commands)
+        return bool(commands)
+
+    def obey(self) -> bool:
+        """Let the nodes that are up report their tasks. Return whether any had news."""
+        before, reports = len(self.log), []
+        for task in self.views.tasks:
+            node = self.views.nodes.get(task.node_id)
+            if task.occupies and node is not None and node.status is NodeStatus.READY:
+                phase = Phase.READY if task.is_wanted else Phase.SHUTDOWN
+                if task.desired is Phase.RUNNING:
+                    phase = self.behaviour(
+                        task, self.views.services.find(task.service_id).revisions[task.revision].spec
+                    )
+                if phase is not task.seen.phase:
+                    reports.append(
+                        ReportTask(task_id=task.id, at=self.now, node_id=node.id, seen=Observation(phase=phase))
+                    )
+        self.execute(*reports)
+        return len(self.log) > before
+
+    def settle(self, until: int) -> None:
+        """Go from deadline to deadline, until nothing more happens before a time."""
+        while True:
+            if not (self.plan() or self.obey()):
+                if not 0 < self._orchestrator.due_at <= until:
+                    return
+                self.now = self._orchestrator.due_at

@@ -1,0 +1,137 @@
+"""Plans the creation and removal of a cluster's networks (SWM-24, NET-31, NET-40).
+
+Messages are those of swarmkit manager/controlapi/network.go.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import itertools
+import re
+
+from engine.aggregates.decider import Command, Reason, Rejected
+from engine.aggregates.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.network import NetworkSettings
+from engine.aggregates.node import NodeState
+from engine.aggregates.swarm_network import CreateSwarmNetwork, RemoveSwarmNetwork, SwarmNetworkState, unique_names
+from engine.aggregates.values.cluster import refused
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY
+from engine.aggregates.values.subnet import AddressPool
+from engine.planning import config_networks, ipam
+from engine.planning.network_requests import CreateNetworkBody, IPAMBody
+from engine.planning.services.specs import check_dns_name, require, unsupported
+from engine.projections.cluster import ClusterViews
+
+NODE_NETWORKS = frozenset({"host", "bridge"})
+"""Every node has these. In a spec, their names stand for their ids."""
+FIRST_VNI = 4096
+VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
+
+
+def create_swarm_network(
+    views: ClusterViews, body: CreateNetworkBody, network_id: NetworkID, at: int
+) -> tuple[Command, ...]:
+    """Raises Rejected."""
+    _check(views, body)
+    options, asked = dict(body.options or {}), body.ipam or IPAMBody()
+    enable_ipv4, enable_ipv6 = ipam.families(body, options)
+    vni, pools = 0, ipam.asked_pools(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    if body.driver == OVERLAY.name:
+        if not enable_ipv4:
+            raise Rejected(Reason.INVALID, "IPv4 cannot be disabled in a Swarm scoped network")
+        if len(pools) > len({":" in pool.subnet for pool in pools}):
+            raise unsupported("overlay networks with several subnets of one family")
+        pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=_space(views))
+        vni = _vni(views, options.get(VNI_OPTION, ""))
+        options[VNI_OPTION] = str(vni)
+    settings = NetworkSettings(
+        name=body.name,
+        driver=body.driver or "bridge",
+        pools=pools,
+        internal=body.internal,
+        attachable=body.attachable,
+        enable_ipv4=enable_ipv4,
+        enable_ipv6=enable_ipv6,
+        options=options,
+        labels=dict(body.labels or {}),
+        config_from=config_networks.source_of(body),
+        of_swarm=True,
+        ingress=body.ingress,
+    )
+    create = CreateSwarmNetwork(network_id=network_id, at=at, settings=settings, vni=vni)
+    return (*(ReserveName(kind=NameKind.NETWORK, name=name, owner=network_id) for name in unique_names(create)), create)
+
+
+def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
+    check_dns_name(body.name)
+    for other in views.networks:
+        if other.name == body.name:
+            raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
+        if other.ingress and body.ingress:
+            raise refused("AlreadyExists", f"ingress network ({other.id}) is already present")
+    if body.ingress and body.driver != OVERLAY.name:
+        raise refused("Unimplemented", "only overlay driver is currently supported for ingress network")
+    require(not (body.ingress and body.attachable), "ingress network cannot be attachable")
+    if body.driver != OVERLAY.name:
+        return
+    mtu = (body.options or {}).get(MTU_OPTION, "1500")
+    require(re.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
+    require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
+    if "encrypted" in (body.options or {}):
+        raise unsupported("encrypted overlay networks")
+
+
+def _space(views: ClusterViews) -> ipam.AddressSpace:
+    """A subnet that the cluster chooses never contains the address of a node."""
+    cluster = views.cluster
+    assert cluster is not None, "networks belong to a cluster"
+    return ipam.AddressSpace(
+        networks=tuple(pool.subnet for network in views.networks for pool in network.pools),
+        host_routes=tuple(filter(None, map(data_address, views.nodes))),
+        pools=tuple(
+            AddressPool(base=str(ipaddress.ip_network(base, strict=False)), size=cluster.subnet_size)
+            for base in cluster.pools
+        ),
+        host_id=cluster.id,
+    )
+
+
+def data_address(node: NodeState) -> str:
+    """Return the IPv4 address at which a node receives the traffic of containers; "" if it has reported none."""
+    try:
+        return str(ipaddress.IPv4Address(node.description.data_address or node.address))
+    except ValueError:
+        return ""
+
+
+def _vni(views: ClusterViews, wanted: str) -> int:
+    taken = {network.vni for network in views.networks}
+    if not wanted:
+        return next(vni for vni in itertools.count(FIRST_VNI) if vni not in taken)
+    require(
+        re.fullmatch(r"[0-9]{1,8}", wanted) and 0 < int(wanted) < 1 << 24, f'invalid vxlan id value "{wanted}" passed'
+    )
+    require(int(wanted) not in taken, f"vxlan id {wanted} is already in use")
+    return int(wanted)
+
+
+def remove_swarm_network(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
+    """Tasks that are being stopped do not keep a network: their nodes remove it after them. Raises Rejected."""
+    for service in (each for each in views.services if each.is_present):
+        if network.id in service.spec.network_ids:
+            raise refused("FailedPrecondition", f"network {network.id} is in use by service {service.id}")
+        if network.ingress and service.spec.needs_ingress:
+            raise refused(
+                "FailedPrecondition", f"ingress network cannot be removed because service {service.id} depends on it"
+            )
+        for task in views.tasks.of(service.id):
+            if (
+                task.is_wanted
+                and not task.has_ended
+                and network.id in service.revisions[task.revision].spec.network_ids
+            ):
+                raise refused("FailedPrecondition", f"network {network.id} is in use by task {task.id}")
+    names = (ReleaseName(kind=NameKind.NETWORK, name=name, owner=network.id) for name in unique_names(network))
+    return (RemoveSwarmNetwork(network_id=network.id), *names)

@@ -1,0 +1,87 @@
+"""The leader's planners in their order, and which services need them.
+
+A plan depends only on the views and the time. What `Orchestrator` remembers saves work and changes no result, so a new
+leader begins with a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import msgspec
+
+from engine.aggregates.decider import Command
+from engine.aggregates.service import ServiceState
+from engine.planning.services.allocator import plan_guests, plan_numbers
+from engine.planning.services.draft import Draft
+from engine.planning.services.enforcer import end_unattended, evict
+from engine.planning.services.reaper import reap, remove_tasks
+from engine.planning.services.restarts import restart_ended, start_ready
+from engine.planning.services.rolling import advance_update, watch_update
+from engine.planning.services.scheduler import schedule
+from engine.planning.services.slots import fill_slots
+from engine.projections.cluster import ClusterViews
+
+PLANNERS = (evict, watch_update, restart_ended, fill_slots, advance_update, end_unattended, start_ready, schedule, reap)
+REMOVAL = (remove_tasks, end_unattended, reap)
+
+
+def plan_service(views: ClusterViews, service: ServiceState, now: int) -> Draft:
+    """Return the service's next transaction, which has no commands if there is nothing to do now."""
+    draft = Draft(views, service, now)
+    for planner in PLANNERS if service.is_present else REMOVAL:
+        planner(draft)
+    return draft
+
+
+class _Idle(msgspec.Struct, frozen=True):
+    """A plan without commands: what it has read, and the fields of its `Draft`."""
+
+    inputs: object
+    due_at: int
+    is_short: bool
+
+
+class Orchestrator:
+    def __init__(self, views: ClusterViews) -> None:
+        self._views = views
+        self._idle: dict[str, _Idle] = {}
+
+    @property
+    def due_at(self) -> int:
+        """When the next round is needed if no event comes before; 0 for never."""
+        return min((idle.due_at for idle in self._idle.values() if idle.due_at), default=0)
+
+    def round(self) -> Iterator[tuple[str, Callable[[int], tuple[Command, ...]]]]:
+        """Yield streams with their planners, which take the time. Execute each one's commands before the next."""
+        views = self._views
+        self._idle = {key: idle for key, idle in self._idle.items() if views.services.get(key)}
+        if len(views.services) or any(network.guests for network in views.networks):
+            yield "nodes", partial(plan_numbers, views)
+        for network in views.networks:
+            if network.guests:
+                yield f"swarm_network:{network.id}", partial(self._plan_guests, network.id)
+        for service in views.services:
+            yield f"service:{service.id}", partial(self._plan, service.id)
+
+    def _plan_guests(self, network_id: str, _now: int) -> tuple[Command, ...]:
+        network = self._views.networks.get(network_id)
+        return plan_guests(self._views, network) if network is not None else ()
+
+    def _plan(self, service_id: str, now: int) -> tuple[Command, ...]:
+        service, idle = self._views.services.get(service_id), self._idle.pop(service_id, None)
+        if service is None:
+            return ()
+        if idle is None or 0 < idle.due_at <= now or idle.inputs != self._inputs(service, is_short=idle.is_short):
+            draft = plan_service(self._views, service, now)
+            if commands := draft.commands:
+                return commands
+            idle = _Idle(self._inputs(service, is_short=draft.is_short), draft.due_at, draft.is_short)
+        self._idle[service_id] = idle
+        return ()
+
+    def _inputs(self, service: ServiceState, *, is_short: bool) -> object:
+        views = self._views
+        others = (views.tasks.revision, views.services.revision, views.networks.revision) if is_short else ()
+        return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, others

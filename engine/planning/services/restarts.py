@@ -1,0 +1,72 @@
+"""Replaces tasks that have ended, as their restart policy says, and lets replacements start (SWM-13).
+
+Each task inherits the attempts of its slot, so neither a new leader nor the reaper makes the cluster forget them.
+"""
+
+from __future__ import annotations
+
+from engine.aggregates.task import Phase, TaskOrigin, TaskState
+from engine.aggregates.values.cluster import SECOND_NS
+from engine.planning.services.draft import Draft
+from engine.planning.services.enforcer import is_lost
+
+DELAY_NS_MIN = SECOND_NS // 10
+"""Without any delay, a task that is rejected at once would fill the log as fast as the disks allow."""
+FAILURES_NS = 300 * SECOND_NS
+FAILURES_KEPT = 25
+PREDECESSOR_NS = 60 * SECOND_NS
+"""How long a task waits for the end of the one that it replaces, beyond that one's grace period."""
+
+
+def restart_ended(draft: Draft) -> None:
+    """A completed task of a job stays wanted: it is the record of its completion."""
+    is_job = draft.service.spec.mode.is_job
+    for task in draft.some(draft.tasks):
+        if not (task.is_wanted and task.has_ended):
+            continue
+        if is_job and (task.seen.phase is Phase.COMPLETE or task.revision != draft.service.version):
+            continue
+        if draft.has_come(task.origin.not_before):  # A task may be rejected before its own delay is over.
+            _restart(draft, task)
+
+
+def _restart(draft: Draft, task: TaskState) -> None:
+    policy, now = draft.service.spec.restart, draft.now
+    past = task.origin if draft.is_current(task) else TaskOrigin()
+    recent = tuple(at for at in past.attempted_at if at > now - (policy.window or 0))
+    failed = task.seen.phase is not Phase.COMPLETE
+    refusal = ""
+    if policy.condition == "none" or (policy.condition == "on-failure" and not failed):
+        refusal = f"it has ended, and the restart condition is {policy.condition}"
+    elif policy.max_attempts and (len(recent) if policy.window else past.attempts) >= policy.max_attempts:
+        refusal = f"it has ended, and all {policy.max_attempts} restart attempts are used"
+    draft.want(task, Phase.SHUTDOWN, refusal or "it has ended", gives_up=bool(refusal) and draft.is_current(task))
+    if refusal or not draft.may_fill(task.slot) or any(map(draft.is_current, draft.wanted(task.slot))):
+        return
+    failures = [each for each in past.failures if each[1] > now - FAILURES_NS]
+    if failed:
+        failures.append((task.node_id, now))
+    origin = TaskOrigin(
+        reason="the restart policy replaces a task that has ended",
+        replaces=task.id,
+        not_before=now + max(policy.delay_ns, DELAY_NS_MIN),
+        attempts=past.attempts + 1,
+        attempted_at=(*recent, now) if policy.window and policy.max_attempts else (),
+        failures=tuple(failures[-FAILURES_KEPT:]),
+    )
+    draft.create(task.slot, Phase.READY, origin)
+
+
+def start_ready(draft: Draft) -> None:
+    """Let a prepared task start when its delay is over and the earlier tasks of its slot have stopped."""
+    for task in draft.some(draft.tasks):
+        if task.desired is not Phase.READY or task.has_ended or not draft.has_come(task.origin.not_before):
+            continue
+        if not any(_is_stopping(draft, other) for other in draft.slots[task.slot].values()):
+            draft.want(task, Phase.RUNNING, "its slot is free")
+
+
+def _is_stopping(draft: Draft, task: TaskState) -> bool:
+    if task.is_wanted or not task.occupies or is_lost(draft, draft.views.nodes.get(task.node_id)):
+        return False
+    return not draft.has_come(task.updated_at + draft.spec_of(task).container.stop_grace_ns + PREDECESSOR_NS)

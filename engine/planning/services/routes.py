@@ -1,0 +1,113 @@
+"""A node's part of the cluster's networks, from its assignments: names, virtual addresses, tunnels and the mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from engine.aggregates.swarm_network import Guest, SwarmNetworkState
+from engine.aggregates.task import container_of
+from engine.aggregates.values.bridge_options import BRIDGE_NAME
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
+from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.ids import short
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK, overlay_mtu
+from engine.aggregates.values.subnet import mac_address
+from engine.planning.services.items import (
+    PEERS,
+    Assigned,
+    Backend,
+    BackendsItem,
+    NetworkItem,
+    PeersItem,
+    PortsItem,
+    TaskItem,
+)
+from engine.projections.networks import Networks
+
+
+class OverlayPlan:
+    """One overlay network on a node. names: (name, addresses); the first for an address answers reverse lookups."""
+
+    def __init__(self, network: SwarmNetworkState, services: Iterable[BackendsItem]) -> None:
+        self.network = network
+        self.vips: dict[str, tuple[str, ...]] = {}
+        self.names: list[tuple[str, tuple[str, ...]]] = []
+        self._members: list[Backend | Guest] = [guest for guest in network.guests.values() if guest.addresses]
+        for service in services:
+            self._members += service.backends
+            serving = [backend.addresses for backend in service.backends if backend.serves]
+            for family, vip in enumerate(service.vips):
+                self.vips[vip] = tuple(addresses[family] for addresses in serving)
+            for name in service.names:
+                self.names += [(name, addresses) for addresses in ([service.vips] if service.vips else serving)]
+                self.names += [(f"tasks.{name}", addresses) for addresses in serving]
+        self.names[:0] = [(name, member.addresses) for member in self._members for name in member.names]
+
+    def tunnel(self, others: Mapping[NodeID, DataPeer]) -> Tunnel:
+        remotes = {
+            address: (mac_address(member.addresses[0], b""), others[member.node_id])
+            for member in self._members
+            if member.node_id in others
+            for address in member.addresses
+        }
+        network = self.network
+        return Tunnel(
+            network_id=network.id, vni=network.vni, mtu=overlay_mtu(network.settings.options), remotes=remotes
+        )
+
+
+def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:
+    """Return the assigned overlay networks of which the node has its copy."""
+    services: dict[str, list[BackendsItem]] = {}
+    for item in assigned.all(BackendsItem).values():
+        services.setdefault(item.network_id, []).append(item)
+    networks = (item.network for item in assigned.all(NetworkItem).values())
+    return [OverlayPlan(each, services.get(each.id, ())) for each in networks if each.vni and local.get(each.id)]
+
+
+def plan_data_path(assigned: Assigned, node_id: NodeID, overlays: Sequence[OverlayPlan], local: Networks) -> DataPath:
+    cluster = assigned.get(PeersItem, PEERS) or PeersItem()
+    own = cluster.peers.get(node_id)
+    others = {key: peer for key, peer in cluster.peers.items() if key != node_id and own is not None}
+    mesh = _mesh(assigned, cluster, others, local)
+    if not overlays and mesh is None:
+        return DataPath()
+    tunnels = tuple(overlay.tunnel(others) for overlay in overlays)
+    return DataPath(
+        own=own or DataPath().own, peers=tuple(others.values()), port=cluster.port, tunnels=tunnels, mesh=mesh
+    )
+
+
+def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPeer], local: Networks) -> Mesh | None:
+    published, gateway = assigned.all(PortsItem), local.named(GATEWAY_NETWORK)
+    if not published or gateway is None or not gateway.settings.pools:
+        return None
+    endpoints: dict[str, list[Endpoint]] = {}
+    for item in assigned.all(TaskItem).values():
+        task = item.task
+        if task.is_wanted and task.is_running and (endpoint := gateway.endpoints.get(container_of(task.id))):
+            endpoints.setdefault(task.service_id, []).append(endpoint)
+    ports = {
+        port.place: MeshPort(
+            protocol=port.protocol,
+            port=port.published_port,
+            target_port=port.target_port,
+            local=tuple(endpoints.get(service_id, ())),
+            remote={others[key].number: count for key, count in service.serving.items() if key in others},
+        )
+        for service_id, service in published.items()
+        for port in service.ports
+    }
+    hidden = {subnet for service in published.values() for subnet in service.subnets}
+    hidden |= {
+        pool.subnet for network in local if network.settings.driver == "bridge" for pool in network.settings.pools
+    }
+    return Mesh(
+        vni=cluster.mesh_vni,
+        mtu=cluster.mesh_mtu,
+        bridge=gateway.settings.options.get(BRIDGE_NAME) or f"br-{short(gateway.network_id)}",
+        subnet=gateway.settings.pools[0].subnet,
+        ports=tuple(ports.values()),
+        hidden=tuple(sorted(subnet for subnet in hidden if ":" not in subnet)),
+    )

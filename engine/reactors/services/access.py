@@ -1,0 +1,86 @@
+"""The two ways in which a node reaches a manager for its tasks (`ManagerAccess`): as a worker, or as that manager."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from typing import TYPE_CHECKING
+
+import trio
+
+from engine.aggregates.catalog import MEMBERSHIP
+from engine.aggregates.membership import SELF
+from engine.aggregates.values.cluster import NodeID
+from engine.bulkhead import Bulkhead, run_forever
+from engine.errors import PortError
+from engine.peers.frames import Frames, LogsHello, TasksHello
+from engine.peers.loopback import loopback
+from engine.reactors.base import ReactorContext
+from engine.reactors.cluster.identity import NodeIdentity
+from engine.reactors.services.dispatcher import Dispatcher
+from engine.reactors.services.log_broker import LogBroker
+
+if TYPE_CHECKING:
+    from engine.reactors.cluster.manager import Manager
+
+
+class RemoteManagers:
+    """Tries the managers in turn, beginning with a random one, so that they share the workers."""
+
+    def __init__(self, context: ReactorContext, identity: NodeIdentity) -> None:
+        self._context = context
+        self._identity = identity
+        self._turns = itertools.count(context.entropy.below(1 << 16))
+
+    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
+        addresses = (address,) if address else self._context.application.state(MEMBERSHIP, SELF).managers
+        if not addresses:
+            raise PortError("get assignments", "no manager is known")
+        frames = (await self._identity.dial(addresses[next(self._turns) % len(addresses)])).frames
+        try:
+            await frames.send(hello)
+        except BaseException:
+            await frames.aclose()
+            raise
+        return frames
+
+
+class ManagerServices:
+    """What each manager does for services: it serves nodes, its own among them, and gathers logs."""
+
+    def __init__(self, context: ReactorContext, manager: Manager) -> None:
+        self._manager = manager
+        self._others = RemoteManagers(context, manager.identity)
+        self._nursery: trio.Nursery
+        self.dispatcher = Dispatcher(manager.log, manager.views, manager.open, context.clock)
+        self.logs = LogBroker(manager, self.dispatcher)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        run_forever(nursery, "dispatcher", self._run)
+
+    async def _run(self) -> None:
+        try:
+            await self.dispatcher.run()
+        finally:
+            self.logs.close()
+
+    async def serve(self, hello: TasksHello | LogsHello, frames: Frames, node_id: NodeID) -> None:
+        """Serve a node's connection until it ends. Raises PortError."""
+        if isinstance(hello, LogsHello):
+            await self.logs.serve(frames, node_id, hello.subscription)
+        else:
+            await self.dispatcher.serve(frames, node_id)
+
+    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
+        if address not in ("", self._manager.addresses.advertise):
+            return await self._others.connect(hello, address)
+        await self._manager.prepared()
+        near, far = loopback()
+        self._nursery.start_soon(self._serve_own, hello, far, name="own node")
+        return near
+
+    async def _serve_own(self, hello: TasksHello | LogsHello, frames: Frames) -> None:
+        with Bulkhead("own node").contain(), contextlib.suppress(PortError):
+            async with contextlib.aclosing(frames):
+                await self.serve(hello, frames, self._manager.node_id)

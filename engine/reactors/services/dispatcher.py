@@ -1,0 +1,170 @@
+"""A manager's side of the connections over which nodes get their assignments and report their tasks.
+
+Any manager serves them, because assignments are a function of the log. It first confirms that it has everything that is
+committed, so a node never gets an older state than it had, and a change of leader concerns no node.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Cause, Command, Rejected
+from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest
+from engine.aggregates.task import Phase, ReportTask
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.sealed import EncryptedValue
+from engine.clock import Clock
+from engine.errors import PortError
+from engine.eventlog.replicated import NO_LEADER, ClusterLog
+from engine.peers.frames import Frames, LogsWanted
+from engine.peers.task_frames import ERROR_LENGTH_MAX, FROM_NODE, QUIET_S, GuestAnswer, GuestReport, ItemChanges
+from engine.planning.services.assignments import Assignments
+from engine.planning.services.items import AnyItem
+from engine.planning.services.specs import require
+from engine.projections.cluster import ClusterViews
+from engine.reactors.services.waiting import Notifier, log_grows, until_first
+
+ITEMS_AT_ONCE = 16
+"""An item has up to 1 MB."""
+LEADERLESS_S = 4.0
+"""A manager that has had no leader for this long sends its nodes to the others."""
+GATHER_S, GATHER_S_PER_NODE = 0.005, 0.0005
+MAIL_MAX = 256
+GUESTS_MAX = 1024
+"""Of one node on one network: as many as a bridge has ports."""
+
+
+class Dispatcher:
+    def __init__(
+        self, log: ClusterLog, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes], clock: Clock
+    ) -> None:
+        self._log = log
+        self._views = views
+        self._clock = clock
+        self._assignments = Assignments(views, decrypt)
+        self._links: dict[NodeID, _NodeLink] = {}
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        await until_first(self._follow, self._watch_leader)
+
+    async def _follow(self) -> None:
+        application = self._log.application
+        while True:
+            after = application.position
+            for link in list(self._links.values()):
+                link.changed.notify()
+                await trio.lowlevel.checkpoint()
+            await trio.sleep(GATHER_S + GATHER_S_PER_NODE * len(self._links))
+            await log_grows(application.pump, after)
+
+    async def _watch_leader(self) -> None:
+        while True:
+            with trio.move_on_after(LEADERLESS_S) as patience:
+                while self._log.leader is None:
+                    await self._log.node.changed.wait()
+            if patience.cancelled_caught:
+                for link in self._links.values():
+                    link.dropped.set()
+            else:
+                await self._log.node.changed.wait()
+
+    def ask_for_logs(self, wanted: LogsWanted) -> None:
+        """Pass the request on to those of its nodes that this manager serves."""
+        for link in filter(None, map(self._links.get, wanted.nodes)):
+            link.post(replace(wanted, nodes=()))
+
+    async def serve(self, frames: Frames, node_id: NodeID) -> None:
+        """Run until the node connects again, or this manager is cut off. Raises PortError."""
+        with trio.move_on_after(LEADERLESS_S) as patience:
+            await self._log.read_index()
+        if patience.cancelled_caught:
+            raise PortError("serve assignments", NO_LEADER)
+        if earlier := self._links.get(node_id):
+            earlier.dropped.set()
+        link = self._links[node_id] = _NodeLink(frames, node_id)
+        try:
+            await until_first(partial(self._send, link), partial(self._receive, link), link.dropped.wait)
+        finally:
+            if self._links.get(node_id) is link:
+                del self._links[node_id]
+
+    async def _send(self, link: _NodeLink) -> None:
+        known: dict[str, AnyItem] = {}
+        is_first, sign_at = True, trio.current_time() + QUIET_S
+        while True:
+            changed = link.changed.next
+            items = self._assignments.of(link.node_id, known)
+            changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in known if key not in items]
+            changes += [(key, item) for key, item in items.items() if known.get(key) != item]
+            for start in range(0, max(len(changes), is_first), ITEMS_AT_ONCE):
+                end = start + ITEMS_AT_ONCE
+                await link.frames.send(ItemChanges(dict(changes[start:end]), is_last=end >= len(changes)))
+            known, is_first = items, False
+            while link.mail:
+                await link.frames.send(link.mail.popleft())
+            while not changed.is_set():
+                with trio.move_on_at(sign_at) as quiet:
+                    await changed.wait()
+                if quiet.cancelled_caught:
+                    await link.frames.send(ItemChanges({}, is_last=False))
+                    sign_at = trio.current_time() + QUIET_S
+
+    async def _receive(self, link: _NodeLink) -> None:
+        """If a report cannot be recorded, the connection ends, and the node repeats it on the next one."""
+        node_id = link.node_id
+        cause = Cause(actor=f"node:{node_id}", correlation="tasks")
+        while True:
+            message = await link.frames.receive(FROM_NODE)
+            if isinstance(message, GuestReport):
+                link.post(await self._record_guest(message, node_id, cause))
+                continue
+            commands = [
+                ReportTask(
+                    task_id=task_id,
+                    at=self._clock.now_ns(),
+                    node_id=node_id,
+                    seen=replace(seen, error=seen.error[:ERROR_LENGTH_MAX]),
+                )
+                for task_id, seen in message.seen.items()
+                if self._views.tasks.get(task_id) is not None and seen.phase.rank <= Phase.REJECTED.rank
+            ]
+            if commands:
+                await self._log.execute(*commands, cause=cause)
+
+    async def _record_guest(self, report: GuestReport, node_id: NodeID, cause: Cause) -> GuestAnswer:
+        await self._log.read_index()  # The network may just have been created on another manager.
+        try:
+            self._views.nodes.find(node_id)
+            network, key = self._views.networks.find(report.network), report.container_id
+            command: Command = ReleaseGuest(network_id=network.id, container_id=key, node_id=node_id)
+            if not report.has_left:
+                others = sum(guest.node_id == node_id for other, guest in network.guests.items() if other != key)
+                require(others < GUESTS_MAX, f"a node can have at most {GUESTS_MAX} containers on a network")
+                command = ReportGuest(
+                    network_id=network.id, container_id=key, node_id=node_id, wanted=report.wanted, names=report.names
+                )
+            await self._log.execute(command, cause=cause)
+        except Rejected as error:
+            return GuestAnswer(report, reason=error.reason, words=error.message)
+        return GuestAnswer(report, network.id)
+
+
+class _NodeLink:
+    """mail: frames besides the assignments. Those that a node does not take in time are dropped."""
+
+    def __init__(self, frames: Frames, node_id: NodeID) -> None:
+        self.frames = frames
+        self.node_id = node_id
+        self.mail: deque[GuestAnswer | LogsWanted] = deque(maxlen=MAIL_MAX)
+        self.changed = Notifier()
+        self.dropped = trio.Event()
+
+    def post(self, message: GuestAnswer | LogsWanted) -> None:
+        self.mail.append(message)
+        self.changed.notify()

@@ -1,0 +1,247 @@
+"""Brings the container of each assigned task to the task's desired phase.
+
+Each step follows from the assignment and the container's state in the node's own log, so a restarted engine continues
+where it was. A container is started at most once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState, stop_deadline
+from engine.aggregates.decider import Cause, Rejected
+from engine.aggregates.task import Observation, Phase, TaskState, container_of
+from engine.aggregates.values.health import HealthStatus
+from engine.aggregates.values.reference import parse
+from engine.aggregates.values.service import TaskID
+from engine.aggregates.values.signals import SIGTERM, parse_signal
+from engine.aggregates.values.subnet import overlap
+from engine.drivers.ports.registry import Credentials
+from engine.errors import PortError
+from engine.planning import transactions
+from engine.planning.image_requests import PullRequest
+from engine.planning.services.containers import container_request, observe, task_endpoints, task_files, task_of
+from engine.planning.services.items import Assigned, PortsItem, SpecItem, TaskItem, spec_key
+from engine.planning.services.templates import TaskTemplates
+from engine.reactors.base import ReactorContext
+from engine.reactors.cluster.task_support import TaskSupport
+from engine.reactors.services.router import ROUTES, Router
+from engine.reactors.tasks import KeyedTasks
+
+DRAIN_S = 2.0
+"""Between a task's removal from the load balancers and its stop signal: all nodes learn of it, and requests finish."""
+PREPARING_MAX = 8
+REGISTRY_S = 5.0
+"""A task whose image is here waits this long for the first answer of its registry."""
+
+
+class Executor:
+    """report: called with what is seen of a task, possibly more than once."""
+
+    def __init__(
+        self,
+        context: ReactorContext,
+        support: TaskSupport,
+        router: Router,
+        works: KeyedTasks,
+        report: Callable[[TaskID, Observation], None],
+    ) -> None:
+        self._context = context
+        self._support = support
+        self._router = router
+        self._works = works
+        self._report = report
+        self._files = context.ports.swarm().files
+        self._assigned: Assigned | None = None
+        self._preparing: dict[TaskID, trio.CancelScope] = {}
+        self._rejections: dict[TaskID, str] = {}
+        self._pulls: dict[str, _Pull] = {}
+        self._room = trio.Semaphore(PREPARING_MAX)
+
+    def assign(self, assigned: Assigned) -> None:
+        before, self._assigned = self._assigned, assigned
+        tasks, earlier = assigned.all(TaskItem), before.all(TaskItem) if before is not None else {}
+        changed = {key for key in tasks.keys() | earlier.keys() if tasks.get(key) != earlier.get(key)}
+        if before is None:
+            changed |= {*map(task_of, self._context.views.containers), *self._files.owners()} - {"", ROUTES}
+        for task_id in map(TaskID, sorted(changed)):
+            if task_id in self._preparing and not (task_id in tasks and tasks[task_id].task.is_wanted):
+                self._preparing[task_id].cancel()
+            self.look_at(task_id)
+
+    def look_at(self, task_id: TaskID) -> None:
+        """Does nothing before the first assignments: until then, every container stays as it is."""
+        if self._assigned is not None:
+            self._works.begin(task_id, partial(self._step, task_id), lambda: True)
+
+    async def _step(self, task_id: TaskID) -> None:
+        assigned, container = self._assigned, self._context.container(container_of(task_id))
+        item = assigned.get(TaskItem, task_id) if assigned is not None else None
+        if assigned is None or item is None:
+            self._rejections.pop(task_id, None)
+            await remove_task(self._context, task_id)
+            return
+        task, seen = item.task, self._observe(item.task, container)
+        if seen.phase is Phase.RUNNING and not task.is_running:
+            seen = replace(seen, error=await self._collision(task))
+        self._report(task_id, seen)
+        is_over = task.has_ended or not task.is_wanted
+        if container.alive:
+            if container.stop is None and (is_over or container.health.status is HealthStatus.UNHEALTHY):
+                await trio.sleep(DRAIN_S if is_over and item.is_balanced and task.is_running else 0)
+                await _stop(self._context, task_id)
+        elif seen.phase.is_end:
+            self._files.discard(task_id)
+        elif not is_over and not container.starting:
+            try:
+                with self._preparing.setdefault(task_id, trio.CancelScope()):
+                    await self._advance(task, assigned, exists=seen.has_container)
+            except (Rejected, PortError) as error:
+                self._rejections[task_id] = error.message
+                self.look_at(task_id)
+            finally:
+                del self._preparing[task_id]
+
+    def _observe(self, task: TaskState, container: ContainerState) -> Observation:
+        exists = container.status is not Status.ABSENT
+        if task.id in self._rejections and not container.run:
+            return Observation(phase=Phase.REJECTED, error=self._rejections[task.id], has_container=exists)
+        if exists:
+            return observe(container, is_wanted=task.is_wanted)
+        if not task.is_wanted:
+            return Observation(phase=Phase.SHUTDOWN)
+        if task.seen.has_container:
+            return Observation(phase=Phase.FAILED, error=f"No such container: {container.container_id}")
+        return Observation(phase=Phase.PREPARING)
+
+    async def _collision(self, task: TaskState) -> str:
+        """Return a warning if one of the task's networks hides hosts from it that its node has a route to."""
+        routes = await self._context.ports.networks.host_subnets() if task.addresses else ()
+        for network in filter(None, map(self._context.views.networks.get, task.addresses)):
+            for pool, route in itertools.product(network.settings.pools, routes):
+                if overlap(pool.subnet, route):
+                    subnet = f"subnet {pool.subnet} of network {network.settings.name}"
+                    return f"warning: {subnet} overlaps the node's route to {route}"
+        return ""
+
+    async def _advance(self, task: TaskState, assigned: Assigned, *, exists: bool) -> None:
+        """Create the container, and start it if that is desired. Raises Rejected and PortError."""
+        item, published = assigned.get(SpecItem, spec_key(task)), assigned.get(PortsItem, task.service_id)
+        assert item is not None, "a task that has not ended comes with its spec"
+        spec, templates = item.spec, TaskTemplates(item.spec, task, self._support.describe())
+        if not exists:
+            await self._pull(task, item)
+        await self._router.ready(spec.network_ids, [port.place for port in published.ports] if published else ())
+        async with self._room:
+            # Also for a container that exists, because a reboot of the host removes the files.
+            files = {
+                target.name: self._files.write(
+                    task.id, str(number), data, uid=int(target.uid or 0), gid=int(target.gid or 0), mode=target.mode
+                )
+                for number, (target, data) in enumerate(task_files(spec, templates, assigned))
+            }
+            if not exists:
+                request = container_request(
+                    task, spec.with_container(templates.container()), task_endpoints(task, spec, assigned), files
+                )
+                await self._support.create(container_of(task.id), task.name_in(spec.name), request, _cause(task.id))
+            if task.desired is Phase.RUNNING:
+                await self._start(task.id)
+
+    async def _start(self, task_id: TaskID) -> None:
+        context = self._context
+        container = context.newest(container_of(task_id))
+        if container.run:
+            return
+        commands = transactions.start(
+            container,
+            c.StartContainer(container_id=container.container_id, at=context.clock.now_ns()),
+            find_network=context.views.networks.lookup,
+            endpoint_ids=context.entropy.hex_id,
+            seed=context.entropy.token,
+            ephemeral=context.host_profile.ephemeral,
+        )
+        await context.application.execute(*commands, cause=_cause(task_id))
+        await context.pump.until(CONTAINER, container.container_id, lambda now: not now.starting)
+
+    async def _pull(self, task: TaskState, item: SpecItem) -> None:
+        """Pull the image unless it is here and named by its digest or id. If a tag cannot be pulled, the local image is
+        used, as in moby. Tasks of one revision that are prepared together share one attempt."""
+        name, images, key = item.spec.container.image, self._context.views.images, spec_key(task)
+        local = images.lookup(name)
+        if local is not None and ("sha256:" in name or local.image_id.startswith(f"sha256:{name}")):
+            return
+        pull = self._pulls.setdefault(key, _Pull())
+        try:
+            async with pull.lock:
+                if pull.error is None:
+                    pull.error = await self._try_pull(task, item, is_here=local is not None)
+        finally:
+            if not pull.lock.locked():
+                self._pulls.pop(key, None)
+        if images.lookup(name) is None:
+            raise PortError("pull", f"No such image: {name}: {pull.error}")
+
+    async def _try_pull(self, task: TaskState, item: SpecItem, *, is_here: bool) -> str:
+        """Return why it has failed, or ""."""
+        patience = trio.move_on_after(REGISTRY_S if is_here else math.inf)
+
+        async def answered(_message: object) -> None:
+            patience.deadline = math.inf
+
+        credentials = msgspec.msgpack.decode(item.credentials, type=Credentials) if item.credentials else None
+        request = PullRequest(reference=parse(item.spec.container.image).with_default_tag(), credentials=credentials)
+        try:
+            with patience:
+                await self._support.images.pull(request, answered, _cause(task.id))
+        except (Rejected, PortError) as error:
+            return error.message
+        return ""
+
+
+class _Pull:
+    """error: None until one of the tasks has tried."""
+
+    def __init__(self) -> None:
+        self.lock = trio.Lock()
+        self.error: str | None = None
+
+
+async def remove_task(context: ReactorContext, task_id: TaskID, patience_s: float = math.inf) -> None:
+    """Stop and remove a task's container, with its anonymous volumes and its files. patience_s: limits its grace
+    period. Idempotent."""
+    key = container_of(task_id)
+    if context.newest(key).status not in (Status.ABSENT, Status.REMOVED):
+        await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.ABSENT and not now.starting)
+        await _stop(context, task_id)
+        with trio.move_on_after(patience_s):
+            await context.pump.until(CONTAINER, key, lambda now: not now.alive)
+        with contextlib.suppress(Rejected):  # Its removal is in progress.
+            remove = c.RemoveContainer(container_id=key, at=context.clock.now_ns(), force=True, volumes=True)
+            await context.application.execute(remove, cause=_cause(task_id))
+        await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.REMOVING)
+    context.ports.swarm().files.discard(task_id)
+
+
+async def _stop(context: ReactorContext, task_id: TaskID) -> None:
+    container, now = context.container(container_of(task_id)), context.clock.now_ns()
+    signal = parse_signal(container.config.stop_signal) if container.config.stop_signal else SIGTERM
+    deadline = stop_deadline(now, container.config.stop_timeout or 0)
+    with contextlib.suppress(Rejected):  # It has ended.
+        stop = c.StopContainer(container_id=container.container_id, at=now, signal=signal, deadline=deadline)
+        await context.application.execute(stop, cause=_cause(task_id))
+
+
+def _cause(task_id: TaskID) -> Cause:
+    return Cause(actor="reactor:agent", correlation=f"task:{task_id}")

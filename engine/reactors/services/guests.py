@@ -1,0 +1,109 @@
+"""Plain containers on attachable networks (SWM-24).
+
+A container gets its addresses when it is created or connected, and keeps them until it is removed or disconnected. They
+are part of its configuration, so it can restart without a manager.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+
+import trio
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.peers.task_frames import GuestAnswer, GuestReport
+from engine.planning.services.containers import with_addresses
+from engine.planning.services.items import Assigned, NetworkItem
+from engine.planning.services.specs import unsupported
+from engine.reactors.base import ReactorContext
+from engine.reactors.services.router import Router
+from engine.reactors.services.waiting import Notifier
+
+ATTACH_S = 20.0
+NAMES_MAX, NAME_LENGTH_MAX = 64, 255
+
+
+class Guests:
+    """changed: notified when assignments or containers have changed, and by this class when it has reports."""
+
+    def __init__(self, context: ReactorContext, router: Router, node_id: NodeID, changed: Notifier) -> None:
+        self._context = context
+        self._router = router
+        self._node_id = node_id
+        self._changed = changed
+        self._asked: dict[GuestReport, GuestAnswer | None] = {}
+        self.assigned = Assigned({})
+
+    @contextlib.asynccontextmanager
+    async def attaching(
+        self, container_id: str, network: str, config: EndpointConfig
+    ) -> AsyncIterator[dict[str, EndpointConfig]]:
+        """Yield the endpoints that the container needs, by the names of their networks. Its addresses are released
+        after the block unless it has those endpoints then. Raises Rejected and PortError."""
+        ipam = config.ipam_config or EndpointIPAMConfig()
+        wanted = tuple(each[:NAME_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
+        report = GuestReport(network[:NAME_LENGTH_MAX], container_id, wanted)
+        self._asked[report] = None
+        self._changed.notify()
+        try:
+            yield await self._endpoints(report, config)
+        finally:
+            self._asked.pop(report, None)
+            self._changed.notify()
+
+    async def _endpoints(self, report: GuestReport, config: EndpointConfig) -> dict[str, EndpointConfig]:
+        with trio.move_on_after(ATTACH_S):
+            while (network := self._admitted(report)) is None:
+                await self._changed.next.wait()
+            await self._router.ready([network.id])
+            if not network.vni:
+                return {network.name: config}
+            if config.mac_address:
+                raise unsupported("MAC addresses of one's own on overlay networks")
+            outward = {} if network.settings.internal else {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)}
+            return {network.name: with_addresses(config, network.guests[report.container_id].addresses), **outward}
+        raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")
+
+    def _admitted(self, report: GuestReport) -> SwarmNetworkState | None:
+        answer = self._asked.get(report)
+        if answer is not None and not answer.network_id:
+            raise Rejected(answer.reason, answer.words)
+        item = self.assigned.get(NetworkItem, answer.network_id) if answer is not None else None
+        guest = item.network.guests.get(report.container_id) if item is not None else None
+        if item is None or guest is None:
+            return None
+        if guest.error:
+            raise Rejected(Reason.FORBIDDEN, f"Could not attach to {guest.error}")
+        return item.network if guest.addresses or not item.network.vni else None
+
+    def take(self, answer: GuestAnswer) -> None:
+        if answer.report in self._asked:
+            self._asked[answer.report] = answer
+            self._changed.notify()
+
+    def reports(self) -> list[GuestReport]:
+        """Return the open requests, and where the cluster's log differs from this node's."""
+        views, busy = self._context.views, {report.container_id for report in self._asked}
+        found = [report for report, answer in self._asked.items() if answer is None]
+        for network_id, item in self.assigned.all(NetworkItem).items():
+            for key, guest in item.network.guests.items():
+                if guest.node_id != self._node_id or key in busy:
+                    continue
+                container = self._context.newest(key)
+                attachments = (
+                    (*container.networks, *container.connecting) if container.status is not Status.REMOVED else ()
+                )
+                local = views.networks.get(network_id)
+                endpoint = local.endpoints.get(container.container_id) if local is not None else None
+                names = tuple(name for name in (endpoint.dns_names if endpoint else ()) if len(name) <= NAME_LENGTH_MAX)
+                if all(each.name != item.network.name for each in attachments):
+                    found.append(GuestReport(network_id, key, has_left=True))
+                elif names[:NAMES_MAX] != guest.names:
+                    found.append(GuestReport(network_id, key, names=names[:NAMES_MAX]))
+        return found

@@ -1,0 +1,158 @@
+"""Keeps a node's networks, names, virtual addresses and tunnels as its assignments say.
+
+The last assignments, without specs and secrets, are kept in a file in memory. An engine that restarts while no manager
+can be reached therefore still resolves names, and knows what it has left in the kernel.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Collection, Mapping
+from functools import partial
+
+import msgspec
+import trio
+
+from engine.aggregates.decider import Rejected
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.data_path import DataPath
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.drivers.ports.network import NameRecord
+from engine.errors import PortError
+from engine.planning.services.items import Assigned, FileItem, NetworkItem, PortsItem, RouteItem, SpecItem, TaskItem
+from engine.planning.services.routes import OverlayPlan, plan_data_path, plan_overlays
+from engine.reactors.base import ReactorContext
+from engine.reactors.containers.network import ContainerNetwork
+from engine.reactors.services.local_networks import LocalNetworks
+from engine.reactors.services.waiting import Notifier
+
+ROUTES = "routes"
+"""The owner and the name of that file."""
+CHECK_S = 10.0
+"""How often the kernel is compared with the assignments, and what has failed is tried again."""
+_SAVED: msgspec.msgpack.Decoder[dict[str, TaskItem | RouteItem]] = msgspec.msgpack.Decoder(
+    dict[str, TaskItem | RouteItem]
+)
+logger = logging.getLogger("ishmael.swarm")
+
+
+class Router:
+    def __init__(self, context: ReactorContext, network: ContainerNetwork, node_id: NodeID) -> None:
+        self._context = context
+        self._network = network
+        self._node_id = node_id
+        self._local = LocalNetworks(context)
+        self._drivers = context.ports.swarm()
+        self._assigned: Assigned | None = None
+        self._applied: DataPath | None = None
+        self._failed: dict[str, str] = {}
+        self._problems: Mapping[str, str] = {}
+        self._wanted = Notifier()
+        self._settled = Notifier()
+        self._generation = self._applied_generation = 0
+        self._joinable: Collection[str] = ()
+        self._retries = False
+
+    def assign(self, assigned: Assigned) -> None:
+        self._assigned = assigned
+        self._generation += 1
+        self._wanted.notify()
+
+    def look_again(self) -> None:
+        """Containers or networks of the node have changed."""
+        self._wanted.notify()
+
+    async def ready(self, network_ids: Collection[str], places: Collection[str] = ()) -> None:
+        """Return when the assignments of this moment are applied, and these networks can be joined. Raises PortError if
+        one of them, or of the mesh's ports, does not work."""
+        generation = self._generation
+        while True:
+            if self._applied_generation >= generation and self._assigned is not None:
+                for key in (*network_ids, *places, *([GATEWAY_NETWORK] if network_ids or places else [])):
+                    if problem := self._failed.get(key) or self._problems.get(key):
+                        raise PortError("prepare the network", problem)
+                if all(key in self._joinable or key not in self._assigned.items for key in network_ids):
+                    return
+            await self._settled.next.wait()
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        saved = self._drivers.files.read(ROUTES, ROUTES)
+        if saved is None:
+            self._applied = DataPath()
+        else:
+            with contextlib.suppress(msgspec.MsgspecError):  # Another version has written it.
+                await self._route(Assigned(_SAVED.decode(saved)))
+        check_at = trio.current_time() + CHECK_S
+        while True:
+            wanted, generation = self._wanted.next, self._generation
+            if (assigned := self._assigned) is not None:
+                await self._create_networks(assigned)
+                await self._route(assigned)
+                self._joinable = frozenset(self._context.views.networks.keys())
+                self._applied_generation = generation
+                self._settled.notify()
+                await self._balance()
+            with trio.move_on_at(check_at if self._failed or self._applied != DataPath() else math.inf) as quiet:
+                await wanted.wait()
+            if quiet.cancelled_caught:
+                check_at, self._applied, self._retries = trio.current_time() + CHECK_S, None, True
+
+    async def clear(self) -> None:
+        """Remove everything, because the node has left its cluster."""
+        if self._drivers.files.read(ROUTES, ROUTES) is not None:
+            await self._route(Assigned({}))
+        await self._local.remove_unused(())
+        await self._local.remove_gateway()
+
+    async def _create_networks(self, assigned: Assigned) -> None:
+        networks = assigned.all(NetworkItem)
+        await self._local.remove_unused(networks)
+        steps = {key: partial(self._local.ensure, item.network) for key, item in networks.items()}
+        if assigned.all(PortsItem) or any(item.network.vni for item in networks.values()):
+            steps[GATEWAY_NETWORK] = partial(self._local.ensure_gateway)
+        # A failure is an event of the node's log, which wakes this loop. It is tried again only at the next check.
+        failed = {} if self._retries else {key: words for key, words in self._failed.items() if key in steps}
+        for key, step in steps.items():
+            try:
+                if key not in failed:
+                    await step()
+            except (Rejected, PortError) as error:
+                failed[key] = error.message
+        self._failed, self._retries = failed, False
+
+    async def _route(self, assigned: Assigned) -> None:
+        local, files = self._context.views.networks, self._drivers.files
+        overlays = plan_overlays(assigned, local)
+        self._network.vips = {overlay.network.id: overlay.vips for overlay in overlays}
+        self._network.names.share({overlay.network.id: _records(overlay) for overlay in overlays})
+        path = plan_data_path(assigned, self._node_id, overlays, local)
+        if path != DataPath():
+            public = {key: item for key, item in assigned.items.items() if not isinstance(item, SpecItem | FileItem)}
+            files.write(ROUTES, ROUTES, msgspec.msgpack.encode(public))
+        if path == self._applied:
+            return
+        problems = await self._drivers.overlays.apply(path)
+        for problem in set(problems.values()) - set(self._problems.values()):
+            logger.warning("%s", problem)
+        self._applied, self._problems = path, problems
+        if path == DataPath():
+            files.discard(ROUTES)
+
+    async def _balance(self) -> None:
+        for container_id in self._context.views.containers.keys():  # noqa: SIM118 - not a dict
+            container = self._context.views.containers.get(container_id)
+            if container is not None and container.pid:
+                try:
+                    await self._network.rebalance(container)
+                except PortError as error:
+                    logger.debug("virtual addresses of %s, which may have ended: %s", container.name, error.message)
+
+
+def _records(overlay: OverlayPlan) -> tuple[NameRecord, ...]:
+    return tuple(
+        NameRecord(name=name, ipv4_address=addresses[0], ipv6_address="".join(addresses[1:]))
+        for name, addresses in overlay.names
+    )

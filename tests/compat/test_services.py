@@ -1,0 +1,166 @@
+"""`docker service` on a swarm of one."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine import Engine, running_engine
+from tests.support.images import busybox_layer, image_of
+from tests.support.neighbour_host import standing_in
+from tests.support.registry import running_registry
+from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(scope="module")
+def swarm() -> Iterator[Engine]:
+    with running_engine("--node-generic-resource=GPU=a", "--node-generic-resource=GPU=b") as engine:
+        engine.add_uplink()
+        engine.load_busybox()
+        engine.cli("swarm", "init")
+        yield engine
+
+
+@pytest.fixture
+def node(swarm: Engine) -> Iterator[Engine]:
+    yield swarm
+    remove_all(swarm, swarm)
+
+
+def error_of(node: Engine, service: str) -> str:
+    return node.wait_for(lambda: next(filter(None, (task["Status"].get("Err") for task in tasks(node, service))), ""))
+
+
+def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> None:
+    """SWM-10, SWM-16, SWM-26."""
+    create(node, "web", "-e", "VERSION=one-of-a-kind", "--update-monitor", "1ms", "--rollback-monitor", "1ms")
+    (first,) = running(node, "web", 1)
+    assert node.out("ps", "--format", "{{.Names}}") == f"web.1.{first['ID']}"
+    node.cli("service", "scale", "web=2")
+    assert first["ID"] in [task["ID"] for task in running(node, "web", 2)]
+    node.cli("service", "update", "--env-add", "VERSION=2", "web")
+    assert [task["Spec"]["ContainerSpec"]["Env"] for task in running(node, "web", 2)] == [["VERSION=2"]] * 2
+    node.cli("service", "rollback", "-d", "web")
+    node.wait_for(lambda: node.json("/services/web")["UpdateStatus"]["State"] == "rollback_completed")
+    assert node.out("service", "ls", "--format", "{{.Name}} {{.Replicas}}") == "web 2/2"
+    assert len(node.out("service", "ps", "-q", "-f", "desired-state=shutdown", "web").split()) == 4
+    assert "VERSION=one-of-a-kind" in node.out("service", "inspect", "--pretty", "web")
+    assert "replicas.new=2" in node.out("events", "--since", "1", "--until", "0s", "-f", "type=service")
+    assert not any(b"one-of-a-kind" in file.read_bytes() for file in node.data_root.glob("**/*.db*"))
+
+
+def test_options_templates_secrets_and_configs_reach_the_container(node: Engine) -> None:
+    """CTR-48, SWM-15."""
+    node.cli("secret", "create", "key", "-", data="hush")
+    node.cli("config", "create", "--template-driver", "golang", "ini", "-", data='{{secret "key"}}-{{env "WHO"}}')
+    flags = """--secret src=key,uid=65534,mode=0400 --config src=ini,target=/etc/ini --hostname h{{.Task.Slot}}
+        -e WHO={{.Service.Name}} --mount type=volume,src=v{{.Task.Slot}},dst=/data --mount type=tmpfs,dst=/tmp -u 65534
+        --limit-memory 64m --limit-cpu 0.5 --limit-pids 50 --generic-resource GPU=1 --read-only --host db:10.1.1.1
+        --cap-drop ALL --sysctl net.core.somaxconn=77 --ulimit nofile=99 --group 5 --dns-search example.test -w /data
+        --publish mode=host,target=80 --log-driver local --stop-grace-period 1s"""
+    create(node, "all", *flags.split())
+    (task,) = running(node, "all", 1)
+    script = """cat /etc/ini; echo; stat -c '%u %a' /run/secrets/key; stat -fc %T /run/secrets/key; hostname; pwd; id -G
+        echo $DOCKER_RESOURCE_GPU; ulimit -n; cat /proc/sys/net/core/somaxconn; grep -w db /etc/hosts"""
+    assert (
+        node.out("exec", container(task), "sh", "-c", script).split()
+        == "hush-all 65534 400 tmpfs h1 /data 65534 5 a 99 77 10.1.1.1 db".split()
+    )
+    host = node.json(f"/containers/{container(task)}/json")["HostConfig"]
+    assert (host["Memory"], host["NanoCpus"], host["PidsLimit"], host["Mounts"][0]["Source"]) == (
+        64 << 20,
+        5e8,
+        50,
+        "v1",
+    )
+    node.wait_for(lambda: ask(node.name, "127.0.0.1", task["Status"]["PortStatus"]["Ports"][0]["PublishedPort"]))
+    assert "in use by the following service: all" in node.cli("secret", "rm", "key", check=False).stderr
+
+
+def test_a_task_runs_only_when_it_is_healthy_and_is_replaced_when_it_is_not(node: Engine) -> None:
+    """SWM-29."""
+    create(
+        node, "sick", *HEALTHY, "--health-cmd", "test -e /well", "--health-interval", "100ms", "--restart-delay", "0s"
+    )
+    name = node.wait_for(lambda: node.out("ps", "-q"))
+    node.wait_for(lambda: tasks(node, "sick", "starting"))
+    node.cli("exec", name, "touch", "/well")
+    running(node, "sick", 1)
+    node.cli("exec", name, "rm", "/well", check=False)
+    assert "unhealthy container" in error_of(node, "sick")
+    node.wait_for(lambda: tasks(node, "sick", "starting"))
+
+
+def test_a_job_runs_to_its_end_and_has_logs(node: Engine) -> None:
+    """SWM-11, SWM-17."""
+    node.cli(
+        *"service create --name job --mode replicated-job --replicas 3 -e N={{.Task.Slot}} busybox sh -c".split(),
+        "echo $N",
+    )
+    assert "(3/3 completed)" in node.out("service", "ls")
+    assert sorted(node.out("service", "logs", "--raw", "job").split()) == ["0", "1", "2"]
+    assert node.out("service", "logs", tasks(node, "job")[1]["ID"]).endswith("| 1")
+
+
+def test_service_ps_says_why_a_task_does_not_run(node: Engine) -> None:
+    node.cli("service", "create", "-d", "--name", "image", "127.0.0.1:1/none")
+    create(node, "place", "--constraint", "node.role==worker")
+    create(node, "path", "--mount", "type=bind,src=/no/such,dst=/x")
+    node.cli("network", "create", "-d", "overlay", "--subnet", "192.0.2.0/25", "lan")
+    create(node, "route", "--network", "lan")
+    with standing_in(node.name), socket.create_server(("", 8099)):
+        create(node, "port", "-p", "8099:80")
+        assert error_of(node, "port") == "cannot publish port 8099/tcp on this node: address already in use"
+    assert "refused" in error_of(node, "image")
+    assert error_of(node, "place") == "no suitable node (scheduling constraints not satisfied on 1 node)"
+    assert "/no/such" in error_of(node, "path")
+    assert "overlaps the node's route to 192.0.2.0/24" in error_of(node, "route")
+
+
+def test_the_credentials_of_a_registry_reach_the_node_sealed(node: Engine, tmp_path: Path) -> None:
+    """SWM-10."""
+    with standing_in(node.name), running_registry(tmp_path, users={"ann": "open-sesame"}) as registry:
+        image = f"{registry.address}/private:1"
+        registry.push("private", "1", image_of(busybox_layer(), Cmd=["/bin/true"]))
+        node.cli("login", "-u", "ann", "--password-stdin", registry.address, data="open-sesame")
+        node.cli("service", "create", "--name", "private", "--mode", "global-job", "--with-registry-auth", image)
+    assert "@sha256:" in tasks(node, "private", "complete")[0]["Spec"]["ContainerSpec"]["Image"]
+    assert not any(b"open-sesame" in file.read_bytes() for file in node.data_root.glob("**/*.db*"))
+
+
+def test_services_use_networks_of_local_drivers(node: Engine) -> None:
+    """NET-40."""
+    node.cli("network", "create", "--config-only", "--subnet", "172.30.9.0/24", "here")
+    node.cli("network", "create", "--scope", "swarm", "--config-from", "here", "each")
+    create(node, "local", "--network", "each")
+    create(node, "onhost", "--network", "host")
+    assert "172.30.9.2" in node.out("exec", container(running(node, "local", 1)[0]), "ip", "address")
+    node.wait_for(lambda: ask(node.name, "127.0.0.1", 80))
+    assert "is in use by service" in node.cli("network", "rm", "each", check=False).stderr
+
+
+def test_the_ingress_network_can_be_replaced(node: Engine) -> None:
+    """SWM-24."""
+    node.cli("network", "rm", "ingress", data="y\n")
+    assert "no ingress network is present" in node.cli("service", "create", "-p", "80", "busybox", check=False).stderr
+    node.cli("network", "create", "-d", "overlay", "--ingress", "entry")
+    create(node, "any", "-p", "80")
+    node.wait_for(lambda: ask(node.name, "127.0.0.1", 30000))
+    node.cli("network", "prune", "-f")
+    assert node.out("network", "ls", "-f", "scope=swarm", "--format", "{{.Name}}") == "entry"
+
+
+def test_a_node_that_leaves_keeps_nothing_but_its_plain_containers(node: Engine) -> None:
+    node.cli("network", "create", "-d", "overlay", "--attachable", "net")
+    create(node, "web", "--network", "net", "-p", "8080:80")
+    running(node, "web", 1)
+    node.cli("run", "-d", "--name", "plain", "--network", "net", "busybox", "sleep", "999")
+    node.cli("swarm", "leave", "--force")
+    assert leftovers(node) == ["/plain"]
+    node.cli("rm", "-f", "plain")
+    node.cli("swarm", "init")

@@ -1,0 +1,198 @@
+"""Services on three managers and a worker: their networks, and what happens when nodes fail."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from engine.drivers.linux.network import namespaces
+from tests.support.engine import Engine
+from tests.support.neighbour_host import standing_in
+from tests.support.services import OUTSIDE, WEB, add_client, ask, container, create, remove_all, running, tasks
+from tests.support.swarm import Hosts, node_id, nodes, running_hosts
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(scope="module")
+def swarm() -> Iterator[Hosts]:
+    with running_hosts(4) as made:
+        for engine in made.engines:
+            engine.load_busybox()
+        made.make_swarm(3)
+        add_client(made)
+        made[0].cli("network", "create", "-d", "overlay", "--attachable", "--ipv6", "net")
+        yield made
+
+
+@pytest.fixture
+def hosts(swarm: Hosts) -> Iterator[Hosts]:
+    all_ready(swarm)
+    yield swarm
+    for engine in swarm.engines:
+        swarm.mend(engine)
+        if engine.process is None:
+            engine.start()
+    all_ready(swarm)
+    remove_all(swarm[0], *swarm.engines)
+
+
+def all_ready(hosts: Hosts) -> None:
+    hosts[0].wait_for(lambda: [node["Status"]["State"] for node in nodes(hosts[0])] == ["ready"] * 4)
+
+
+def on(engine: Engine) -> tuple[str, str]:
+    return "--constraint", f"node.id=={node_id(engine)}"
+
+
+def answers(engine: Engine, name: str, target: str, count: int = 4) -> set[str]:
+    """Return the hostnames that answer a container's requests."""
+    script = f"for n in $(seq {count}); do timeout 3 wget -qO- http://{target}/; done"
+    return {line.split()[0] for line in engine.out("exec", name, "sh", "-c", script, check=False).splitlines()}
+
+
+def test_a_stack_finds_its_services_by_name_on_all_nodes(hosts: Hosts, tmp_path: Path) -> None:
+    """SWM-27, SWM-17, NET-31, NET-32, NET-34, NET-35."""
+    (tmp_path / "key").write_text("hush")
+    common = {"image": "busybox", "command": ["sh", "-c", WEB.replace("$", "$$")], "hostname": "w{{.Task.Slot}}"}
+    front = {"mode": "global", "endpoint_mode": "dnsrr"}
+    services = {"web": {**common, "deploy": {"replicas": 4}}, "front": {**common, "secrets": ["key"], "deploy": front}}
+    (tmp_path / "stack.yml").write_text(
+        json.dumps({"version": "3.8", "services": services, "secrets": {"key": {"file": "key"}}})
+    )
+    deploy = ("stack", "deploy", "-c", str(tmp_path / "stack.yml"), "app")
+    hosts[1].cli(*deploy)
+    webs, worker = running(hosts[1], "app_web", 4), hosts[3]
+    name = next(container(task) for task in running(hosts[1], "app_front", 4) if task["NodeID"] == node_id(worker))
+    assert len({task["NodeID"] for task in webs}) == 4
+    worker.wait_for(lambda: answers(worker, name, "web") == {"w1", "w2", "w3", "w4"})
+    assert [answers(worker, name, each, 1) for each in ("w1", "w2")] == [{"w1"}, {"w2"}]
+    for asked, count in (("web", 1), ("tasks.web", 4), ("front", 4)):
+        worker.wait_for(
+            lambda: worker.out("exec", name, "nslookup", "-type=a", f"{asked}.").count("Address: 10.") == count
+        )
+    assert worker.out("exec", name, "cat", "/run/secrets/key") == "hush"
+    worker.cli("exec", name, "ping", "-c1", OUTSIDE)
+    hosts[2].wait_for(lambda: hosts[2].out("service", "logs", "app_web", check=False).count("| serving") == 4)
+    hosts[2].cli(*deploy)
+    assert [task["ID"] for task in tasks(hosts[2], "app_web")] == [task["ID"] for task in webs]
+    assert len(hosts[0].out("stack", "ps", "-q", "app").split()) == 8
+    hosts[0].cli("stack", "rm", "app")
+
+
+def test_the_mesh_keeps_the_address_of_the_client(hosts: Hosts) -> None:
+    """WIN-23, NET-33."""
+    create(hosts[0], "web", *on(hosts[3]), "-p", "8080:80", "-p", "5353:53/udp", "--restart-delay", "0s")
+    (task,) = running(hosts[0], "web", 1)
+    for engine in hosts.engines:
+        assert engine.wait_for(lambda: ask(hosts.switch, hosts.address(engine), 8080))[2] == OUTSIDE
+        engine.wait_for(lambda: ask(engine.name, "127.0.0.1", 8080))
+        engine.wait_for(lambda: ask(engine.name, hosts.address(hosts[1]), 8080))
+        engine.wait_for(lambda: answers(hosts[3], container(task), f"{hosts.address(engine)}:8080", 1))
+    with standing_in(hosts.switch), socket.socket(type=socket.SOCK_DGRAM) as client:
+        echo_through_each_node(hosts, client, task)
+        hosts[3].cli("rm", "-f", container(task))
+        hosts[0].wait_for(lambda: len(tasks(hosts[0], "web")) == 2)
+        echo_through_each_node(hosts, client, *running(hosts[0], "web", 1))  # The same flows move to the new task.
+
+
+def echo_through_each_node(hosts: Hosts, client: socket.socket, task: dict[str, Any]) -> None:
+    pid = task["Status"]["ContainerStatus"]["PID"]
+    with open(f"/proc/{pid}/ns/net") as there, open("/proc/thread-self/ns/net") as home:
+        with namespaces.entered(there.fileno(), home.fileno()):
+            server = socket.socket(type=socket.SOCK_DGRAM)
+
+    def echoes(entry: tuple[str, int]) -> bool:
+        with contextlib.suppress(TimeoutError):
+            client.sendto(b"?", entry)
+            _, sender = server.recvfrom(9)
+            server.sendto(sender[0].encode(), sender)
+            return client.recvfrom(99) == (OUTSIDE.encode(), entry)
+        return False
+
+    with server:
+        server.bind(("", 53))
+        server.settimeout(0.3)
+        client.settimeout(0.3)
+        for engine in hosts.engines:
+            engine.wait_for(lambda: echoes((hosts.address(engine), 5353)))
+
+
+def test_plain_containers_attach_to_an_overlay_and_to_nothing_else(hosts: Hosts) -> None:
+    """SWM-24."""
+    manager, worker = hosts[0], hosts[3]
+    manager.cli("network", "create", "-d", "overlay", "closed")
+    create(manager, "web", *on(manager), "--network", "net", "--hostname", "task")
+    create(manager, "other", *on(worker), "--network", "closed", "-p", "8081:80")
+    worker.cli("run", "-d", "--name", "guest", "-h", "guest", "--network", "net", "busybox", "sh", "-c", WEB)
+    (task,), (other,) = running(manager, "web", 1), running(manager, "other", 1)
+    four, six = (each["Addr"].partition("/")[0] for each in manager.json("/services/web")["Endpoint"]["VirtualIPs"])
+    worker.wait_for(lambda: answers(worker, "guest", four, 1) == {"task"})
+    worker.wait_for(lambda: worker.cli("exec", "guest", "ping", "-c1", "-W1", six, check=False).returncode == 0)
+    manager.wait_for(lambda: manager.cli("exec", container(task), "ping", "-4c1", "guest", check=False).returncode == 0)
+    beside = worker.json("/networks/docker_gwbridge")["Containers"][container(other)]["IPv4Address"].partition("/")[0]
+    assert worker.cli("exec", "guest", "ping", "-c1", "-W1", beside, check=False).returncode == 1
+    assert "not manually attachable" in worker.cli("network", "connect", "closed", "guest", check=False).stderr
+    assert "already in use" in worker.cli("run", "--network", "net", "--ip", four, "busybox", check=False).stderr
+    worker.cli("network", "disconnect", "net", "guest")
+    assert "eth" not in worker.out("exec", "guest", "ls", "/sys/class/net")
+    worker.cli("network", "connect", "net", "guest")
+    worker.wait_for(lambda: answers(worker, "guest", four, 1) == {"task"})
+    worker.cli("rm", "-f", "guest")
+
+
+def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
+    """SWM-20, SWM-21."""
+    manager, worker, drained = hosts[0], hosts[3], node_id(hosts[1])
+    create(manager, "web", "--replicas", "4", "--network", "net")
+    running(manager, "web", 4)
+    name = worker.out("ps", "-q")
+    hosts.cut(worker)
+    worker.kill()
+    worker.start()
+    worker.wait_for(lambda: "Address: 10." in worker.out("exec", name, "nslookup", "-type=a", "web.", check=False))
+    manager.cli("node", "update", "--availability", "drain", drained)
+    running(manager, "web", 4, without=node_id(worker))
+    assert worker.out("ps", "-q") == name
+    hosts.mend(worker)
+    worker.wait_for(lambda: not worker.out("ps", "-q") and not hosts[1].out("ps", "-q"))
+    manager.cli("node", "update", "--availability", "active", drained)
+
+
+def test_each_completion_of_a_job_runs_once_although_leaders_fail(hosts: Hosts, tmp_path: Path) -> None:
+    """SWM-11: moby/moby#53632. Long heartbeats keep the test independent of how fast engines return."""
+    hosts[0].cli("swarm", "update", "--dispatcher-heartbeat", "1m")
+    create(hosts[0], "web", "--mode", "global", "-p", "8080:80")
+    before, record = running(hosts[0], "web", 4), tmp_path / "runs"
+    flags = f"--mode replicated-job --replicas 12 --max-concurrent 3 --mount type=bind,src={tmp_path},dst=/out"
+    create(hosts[0], "job", *flags.split(), "-e", "N={{.Task.Slot}}", script="echo $N >> /out/runs; sleep 0.5")
+    hosts[0].wait_for(record.exists)
+    paused = hosts.leader()
+    witness = next(engine for engine in hosts.engines if engine is not paused)
+    others = {node_id(engine) for engine in hosts.engines if engine is not paused}
+    assert paused.process is not None
+    paused.process.send_signal(signal.SIGSTOP)
+    try:
+        leader = witness.wait_for(
+            lambda: [
+                node["ID"]
+                for node in nodes(witness)
+                if node.get("ManagerStatus", {}).get("Leader") and node["ID"] in others
+            ]
+        )
+    finally:
+        paused.process.send_signal(signal.SIGCONT)
+    killed = next(engine for engine in hosts.engines if node_id(engine) in leader)
+    killed.kill()
+    killed.start()
+    paused.wait_for(lambda: len(tasks(paused, "job", "complete")) == 12, 60)
+    assert sorted(map(int, record.read_text().split())) == list(range(12))
+    assert list(map(container, running(paused, "web", 4))) == list(map(container, before))
+    killed.wait_for(lambda: len({tuple(ask(hosts.switch, hosts.address(killed), 8080)) for _ in range(4)} - {()}) == 4)

@@ -1,0 +1,40 @@
+"""The ports of a cluster's node, in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import trio
+
+from engine.aggregates.values.data_path import DataPath, VirtualIPs
+
+
+class SimulatedOverlays:
+    def __init__(self) -> None:
+        self.path = DataPath()
+
+    async def apply(self, path: DataPath) -> Mapping[str, str]:
+        await trio.lowlevel.checkpoint()
+        self.path = path
+        return {}
+
+    async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
+        await trio.lowlevel.checkpoint()
+
+
+class SimulatedMemoryFiles:
+    def __init__(self) -> None:
+        self._folders: dict[str, dict[str, bytes]] = {}
+
+    def write(self, owner: str, name: str, data: bytes, *, uid: int = 0, gid: int = 0, mode: int = 0o600) -> str:
+        self._folders.setdefault(owner, {})[name] = data
+        return f"/run/tasks/{owner}/{name}"
+
+    def read(self, owner: str, name: str) -> bytes | None:
+        return self._folders.get(owner, {}).get(name)
+
+    def owners(self) -> Sequence[str]:
+        return list(self._folders)
+
+    def discard(self, owner: str) -> None:
+        self._folders.pop(owner, None)

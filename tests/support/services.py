@@ -1,0 +1,96 @@
+"""Services on real engines: a small web server, clients for it, and what must be gone after a service."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from tests.support.engine import Engine
+from tests.support.neighbour_host import standing_in
+from tests.support.swarm import Hosts
+
+WEB = r"""mkdir -p /tmp/cgi-bin; cd /tmp
+printf '#!/bin/sh\necho; echo %s ${VERSION:-1} $REMOTE_ADDR\n' $(hostname) > cgi-bin/index.cgi; chmod +x cgi-bin/*
+httpd -p 0.0.0.0:80; touch /tmp/up; echo serving; trap exit TERM; sleep 9999 & wait"""
+"""Answers with its hostname, $VERSION, and the client's address."""
+HEALTHY = ("--health-cmd", "test -e /tmp/up", "--health-start-period", "10m", "--health-start-interval", "100ms")
+OUTSIDE = "10.99.7.200"
+
+
+def create(engine: Engine, name: str, *flags: str, script: str = WEB) -> str:
+    return engine.out(
+        "service", "create", "-d", "--no-resolve-image", "--name", name, *flags, "busybox", "sh", "-c", script
+    )
+
+
+def tasks(engine: Engine, service: str, state: str = "") -> list[dict[str, Any]]:
+    found = engine.json("/tasks?filters=" + quote(json.dumps({"service": [service]})))
+    return [task for task in found if state in ("", task["Status"]["State"])]
+
+
+def running(engine: Engine, service: str, count: int, without: str = "") -> list[dict[str, Any]]:
+    """Wait until this many tasks run and should run, none of them on the node `without`. Return them."""
+
+    def found() -> list[dict[str, Any]]:
+        time.sleep(0.05)
+        now = [task for task in tasks(engine, service, "running") if task["DesiredState"] == "running"]
+        return now if len(now) == count and all(task["NodeID"] != without for task in now) else []
+
+    try:
+        return engine.wait_for(found, 60)
+    except AssertionError as error:
+        raise AssertionError(engine.out("service", "ps", "--no-trunc", service) + engine.last_words()) from error
+
+
+def container(task: dict[str, Any]) -> str:
+    return task["Status"]["ContainerStatus"]["ContainerID"]
+
+
+def add_client(hosts: Hosts) -> None:
+    """Give the switch the address OUTSIDE, which no node has."""
+    subprocess.run(["ip", "-n", hosts.switch, "address", "replace", f"{OUTSIDE}/24", "dev", "br0"], check=True)
+
+
+def ask(namespace: str, address: str, port: int, timeout_s: float = 3) -> list[str]:
+    """Return the words of the answer of WEB; none if the request fails."""
+    with standing_in(namespace):
+        client = socket.socket()
+    with client, contextlib.suppress(OSError):
+        client.settimeout(timeout_s)
+        client.connect((address, port))
+        client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        return b"".join(iter(lambda: client.recv(4096), b"")).decode().strip().rpartition("\n")[2].split()
+    return []
+
+
+def leftovers(engine: Engine) -> list[str]:
+    """Return the containers, devices, rules and files of services on a node."""
+    kernel = engine.in_namespace("sh", "-c", "ip -br link; ip rule; nft list tables").stdout
+    folders = (
+        engine.exec_root / "tasks",
+        Path("/dev/shm", f"ishmael-tasks-{(engine.data_root / 'engine-id').read_text().strip()}"),
+    )
+    return [
+        *(row["Names"][0] for row in engine.json("/containers/json?all=1")),
+        *re.findall(r"^(?:vx|ob|wg)-\w+|lookup 4789|ishmael_\w+", kernel, re.MULTILINE),
+        *(str(folder) for folder in folders if folder.exists()),
+    ]
+
+
+def remove_all(manager: Engine, *engines: Engine) -> None:
+    """Remove all services, and check that they leave nothing on any of the engines."""
+    for service in manager.json("/services"):
+        manager.request("DELETE", f"/services/{service['ID']}")
+    for engine in engines:
+        with contextlib.suppress(AssertionError):
+            engine.wait_for(lambda: not leftovers(engine))
+        assert leftovers(engine) == [], engine.last_words()
+        assert "Traceback" not in engine.log.read_text(), engine.last_words()
+    manager.wait_for(lambda: not manager.json("/tasks"))
