@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import re
 import socket
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +14,7 @@ import pytest
 from tests.support.engine import Engine, running_engine
 from tests.support.images import busybox_layer, image_of
 from tests.support.neighbour_host import standing_in
-from tests.support.registry import running_registry
+from tests.support.registry import running_registry, tool
 from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
 
 pytestmark = pytest.mark.root
@@ -163,4 +166,17 @@ def test_a_node_that_leaves_keeps_nothing_but_its_plain_containers(node: Engine)
     node.cli("swarm", "leave", "--force")
     assert leftovers(node) == ["/plain"]
     node.cli("rm", "-f", "plain")
+    node.cli("swarm", "init")
+
+
+def test_the_page_for_users_works_as_it_is_written(node: Engine, tmp_path: Path) -> None:
+    """SWM-27."""
+    page = (Path(__file__).parents[2] / "docs/services.md").read_text()
+    script = "\n".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
+    environment = {**node.environment, "PATH": f"{Path(tool('docker')).parent}:{os.environ['PATH']}", "no_proxy": "*"}
+    node.cli("swarm", "leave", "--force")
+    with standing_in(node.name):
+        said = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, env=environment, text=True, timeout=120)
+    assert "good morning" in said
+    assert "| serving" in said
     node.cli("swarm", "init")

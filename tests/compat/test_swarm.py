@@ -162,7 +162,7 @@ def test_replay_reads_the_log_of_the_cluster(manager: Engine) -> None:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    manager.wait_for(lambda: "updated" in ask("log", node))
+    manager.wait_for(lambda: "drain" in ask("log", node))
     assert "created" in ask("log", "password")
     assert "hunter2" not in ask("log")
     assert "by /usr" in ask("blame", node, "spec.availability")
