@@ -157,7 +157,8 @@ def _refused(request: PortRequest) -> str:
     if request.first_port == 0:
         return "all ports are allocated"
     host = f"[{request.host_ip}]" if ":" in request.host_ip else request.host_ip
-    return f"Bind for {host}:{request.first_port} failed: port is already allocated"
+    taken = f"Bind for {host}:{request.first_port} failed: port is already allocated"
+    return f"failed to set up container networking: {taken}"
 
 
 DECIDER: Decider[PortState] = Decider(

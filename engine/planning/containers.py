@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.log_options import check_log_options, with_daemon_defaults
-from engine.aggregates.container.mount_rules import mount_points
+from engine.aggregates.container.mount_rules import following_data_root, mount_points
 from engine.aggregates.container.rules import HOST_NETWORK_AND_LINKS, RuleFacts, check, check_namespaces
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
@@ -183,7 +183,7 @@ class NewContainers:
             return self._named(reference).mounts
 
         points = mount_points(config, host, new_name=self._new_name, mounts_of=mounts_of)
-        return tuple(self._with_source(point) for point in points)
+        return tuple(self._with_source(following_data_root(point, host, self._daemon.data_root)) for point in points)
 
     def _with_source(self, point: MountPoint) -> MountPoint:
         if point.type == "image":

@@ -59,7 +59,7 @@ def test_a_port_asked_for_is_given() -> None:
 )
 def test_a_port_that_is_taken_is_refused(held: str, asked: str, address: str) -> None:
     given(reserve(ONE, one_port(held)), reserve(OTHER, one_port(asked))).rejected(
-        Reason.SYSTEM, f"Bind for {address} failed: port is already allocated"
+        Reason.SYSTEM, f"failed to set up container networking: Bind for {address} failed: port is already allocated"
     )
 
 
@@ -78,13 +78,13 @@ def test_what_does_not_overlap_is_given(held: PortRequest, asked: PortRequest) -
 
 def test_one_wish_that_cannot_be_met_refuses_them_all() -> None:
     given(reserve(ONE, one_port(first=80)), reserve(OTHER, one_port(first=81), one_port(first=80))).rejected(
-        Reason.SYSTEM, "Bind for 0.0.0.0:80 failed: port is already allocated"
+        Reason.SYSTEM, "failed to set up container networking: Bind for 0.0.0.0:80 failed: port is already allocated"
     )
 
 
 def test_a_container_asks_once_for_each_port() -> None:
     given(reserve(ONE, one_port(), one_port())).rejected(
-        Reason.SYSTEM, "Bind for 0.0.0.0:8080 failed: port is already allocated"
+        Reason.SYSTEM, "failed to set up container networking: Bind for 0.0.0.0:8080 failed: port is already allocated"
     )
 
 
@@ -102,7 +102,7 @@ def test_a_range_gives_its_first_free_port() -> None:
 
 def test_a_range_without_a_free_port_is_refused() -> None:
     given(reserve(ONE, one_port(first=8000)), reserve(OTHER, one_port(first=8000, last=8000))).rejected(
-        Reason.SYSTEM, "Bind for 0.0.0.0:8000 failed: port is already allocated"
+        Reason.SYSTEM, "failed to set up container networking: Bind for 0.0.0.0:8000 failed: port is already allocated"
     )
 
 

@@ -105,3 +105,26 @@ def test_recursive_read_only_can_be_insisted_on(engine: Engine) -> None:
     option = "type=bind,src=/dev,dst=/seen,readonly,bind-recursive=readonly,bind-propagation=rprivate"
     shown = run(engine, "--mount", option, "busybox", "grep", " /seen/pts ", "/proc/mounts")
     assert shown.split()[3].startswith("ro")
+
+
+def test_a_bind_around_the_data_root_follows_the_hosts_mounts(engine: Engine) -> None:
+    binds = ("-v", "/:/host", "--mount", f"type=bind,src={engine.data_root}/layers,dst=/l", "-v", "/usr:/u")
+    mounts = engine.json(f"/containers/{engine.out('create', *binds, 'busybox')}/json")["Mounts"]
+    assert {m["Destination"]: m["Propagation"] for m in mounts} == {"/host": "rslave", "/l": "rslave", "/u": "rprivate"}
+    for private in ("--volume=/:/host:rprivate", "--mount=type=bind,src=/,dst=/host,bind-propagation=private"):
+        assert "must use either propagation mode" in engine.cli("create", private, "busybox", check=False).stderr
+
+
+@pytest.mark.parametrize("path", ["./", "/./", "/etc/./"])
+def test_a_path_that_ends_in_a_dot_and_a_slash_copies_the_contents(engine: Engine, path: str) -> None:
+    _, archive = engine.request("GET", f"/containers/{engine.out('create', 'busybox')}/archive?path={path}")
+    assert archive.startswith(b"./\0")
+
+
+def test_an_image_must_meet_every_value_of_a_filter_of_time(engine: Engine) -> None:
+    container = engine.out("create", "busybox")
+    ids = [engine.post(f"/commit?container={container}&repo=timed&tag={tag}")["Id"] for tag in "abcde"]
+    times = [engine.json(f"/images/{image}/json")["Created"] for image in ids]
+    for later in ((f"before={ids[3]}", f"before={ids[4]}"), (f"until={times[3]}", f"until={times[4]}")):
+        filters = (f"--filter={each}" for each in (f"since={ids[1]}", f"since={ids[0]}", *later))
+        assert engine.out("images", "-q", "--no-trunc", *filters) == ids[2]

@@ -51,7 +51,7 @@ def test_a_subpath_never_leads_out_of_its_volume(engine: Engine, tmp_path: Path)
     for subpath in ("root", "away", "up", "dir/etc", "away/secret", "root/etc"):
         done = mounted(engine, f"type=volume,src=data,dst=/m,volume-subpath={subpath}", "ls", "/m", check=False)
         assert done.returncode != 0
-        assert "is escaping from its base" in done.stderr
+        assert "path concatenation escapes the base directory" in done.stderr
     volume = {"Type": "volume", "Source": "data", "Target": "/m"}
     for subpath in ("..", "../x", "/etc", "dir/../../x"):
         status, words = create(engine, {**volume, "VolumeOptions": {"Subpath": subpath}})

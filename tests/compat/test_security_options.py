@@ -153,12 +153,12 @@ def test_namespaces_of_others(engine: Engine) -> None:
     ],
 )
 def test_a_donor_must_run(engine: Engine, mode: str, words: str) -> None:
-    """CTR-38: 409 at the start."""
+    """CTR-38: 409 at the start; for pids dockerd answers 500."""
     engine.cli("run", "--name", "ended", "busybox", "true")
     body = {"Image": "busybox", "HostConfig": {mode: "container:ended"}}
     container = json.loads(engine.request("POST", "/containers/create", body)[1])["Id"]
     status, answer = engine.request("POST", f"/containers/{container}/start")
-    assert status == 409
+    assert status == (500 if mode == "PidMode" else 409)
     assert words in json.loads(answer)["message"]
 
 

@@ -83,7 +83,7 @@ def test_a_port_that_is_taken_leaves_no_intent_and_no_address() -> None:
     assert host.start(WEB)
     assert host.create(DB, "db", published=True, auto_remove=False, always=False)
     error = refused(host, *host.start_commands(DB))
-    assert error.message == "Bind for 0.0.0.0:8081 failed: port is already allocated"
+    assert error.message.endswith("networking: Bind for 0.0.0.0:8081 failed: port is already allocated")
     assert host.container(DB).status is Status.CREATED
 
 

@@ -57,7 +57,7 @@ def by_dependency(states: Iterable[ContainerState]) -> tuple[ContainerState, ...
 
 
 def check_donor(state: ContainerState, donor: ContainerState, kind: Kind) -> None:
-    """Raises Rejected: CONFLICT unless the donor runs, INVALID if its IPC namespace is private."""
+    """Raises Rejected: CONFLICT unless the donor runs (SYSTEM for pids), INVALID if its IPC namespace is private."""
     if donor.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")
     if not donor.alive and kind is Kind.NETWORK:
@@ -67,7 +67,8 @@ def check_donor(state: ContainerState, donor: ContainerState, kind: Kind) -> Non
             f"cannot join network namespace of a non running container: container {donor.name} is {status}",
         )
     if not donor.alive:
-        raise Rejected(Reason.CONFLICT, f"container {donor.container_id} is not running")
+        reason = Reason.SYSTEM if kind is Kind.PID else Reason.CONFLICT
+        raise Rejected(reason, f"failed to join {kind.value} namespace: container {donor.container_id} is not running")
     if (donor.host.userns_mode == "host") != (state.host.userns_mode == "host"):
         raise Rejected(
             Reason.INVALID,

@@ -58,6 +58,25 @@ def mount_points(
     return tuple(points.values())
 
 
+def following_data_root(point: MountPoint, host: HostConfig, data_root: str) -> MountPoint:
+    """Make a bind that contains the data root, or lies in it, follow the host's mounts (`-v /:/host`). A private copy
+    would keep volumes mounted after their removal. Raises Rejected(INVALID) if the user asked for one. Source: moby
+    daemon/volumes_linux.go."""
+    shorter, longer = sorted(path.rstrip("/") + "/" for path in (point.source, data_root))
+    if point.type != "bind" or point.propagation in ("rslave", "rshared") or not longer.startswith(shorter):
+        return point
+    own = (mount for mount in host.mounts or () if _destination(mount.target) == point.destination)
+    asked = (*_split(point.mode), *(mount.bind_options.propagation for mount in own if mount.bind_options))
+    if point.propagation not in asked:
+        return replace(point, propagation="rslave")
+    raise Rejected(
+        Reason.INVALID,
+        'invalid mount config: must use either propagation mode "rslave" or "rshared" when mount source is within the '
+        f'daemon root, daemon root: "{data_root}", bind mount source: "{point.source}", '
+        f'propagation: "{point.propagation}"',
+    )
+
+
 def _anonymous(destination: str, name: str, driver: str) -> MountPoint:
     return MountPoint(
         type="volume",

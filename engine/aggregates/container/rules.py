@@ -251,7 +251,7 @@ def _check_security(host: HostConfig) -> None:
                 # --selinux-enabled (SEC-05).
                 continue
             case _:
-                _invalid(f'invalid --security-opt: "{option}"')
+                _invalid(f'invalid --security-opt {2 if separator else 1}: "{option}"')
 
 
 def _check_remapped(host: HostConfig) -> None:

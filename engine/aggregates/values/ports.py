@@ -85,8 +85,8 @@ def validate_port_bindings(bindings: Mapping[str, Sequence[PortBinding] | None])
     for text, hosts in bindings.items():
         try:
             port = parse_port(text)
-        except Rejected:
-            raise Rejected(Reason.INVALID, f'invalid port specification: "{text}"') from None
+        except Rejected as wrong:  # moby parses the keys while it decodes the body
+            raise Rejected(Reason.INVALID, f"invalid JSON: {wrong.message}") from None
         if port.first == 0:
             raise Rejected(Reason.INVALID, f'invalid port specification: "{text}"')
         for host in hosts or ():

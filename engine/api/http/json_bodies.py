@@ -24,6 +24,8 @@ JSON = "application/json"
 DEPTH_MAX = 64
 """The maximum nesting. No body of the API needs more than ten levels; Go allows 10,000, but our decoders fail
 earlier."""
+EOF = "got EOF while reading request body"
+"""The words for a missing body. dockerd has others when a container is created."""
 TOO_DEEP = "invalid JSON: exceeded max depth"
 _LOOKING_FOR = {"object keys must be strings": "object key string", "invalid character": "value"}
 _AT_ONCE_BYTES_MAX = 64 << 10
@@ -31,7 +33,7 @@ _AT_ONCE_BYTES_MAX = 64 << 10
 _decoding = trio.CapacityLimiter(1)
 
 
-async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool = True) -> T:
+async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool = True, eof: str = EOF) -> T:
     """Decode the body as `wanted`, a Struct. Without a body, returns `wanted()` if it is not required. Raises
     Rejected(INVALID): unsupported Content-Type header, bad JSON, EOF, a value of the wrong type, several documents.
     Raises RequestEntityTooLarge."""
@@ -41,7 +43,7 @@ async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool
     body = await request.body
     if not body.strip():
         if required:
-            raise Rejected(Reason.INVALID, "invalid JSON: got EOF while reading request body")
+            raise Rejected(Reason.INVALID, f"invalid JSON: {eof}")
         return wanted()
     check_content_type(content_type)  # with HTTP/2, no header announces a body
     if len(body) > _AT_ONCE_BYTES_MAX:

@@ -20,9 +20,10 @@ from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.versions import ApiVersion
 from engine.api.operations.image_platforms import find
-from engine.api.operations.prune import prune_label_match, prune_until
+from engine.api.operations.prune import prune_label_match
 from engine.api.shapes import image_manifests
 from engine.api.shapes import images as shapes
+from engine.api.timestamps import timestamp_ns
 
 LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "reference", "until"})
 
@@ -64,9 +65,9 @@ def filtered(context: ApiContext, filters: Filters, *, every: bool) -> list[Imag
     """Return the images that match the filters (IMG-08), newest first."""
     filters.validate(LIST_FILTERS)
     dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
-    before = _limit(context, filters, "before")
-    since = _limit(context, filters, "since")
-    until = prune_until(filters, context.clock.now_ns())
+    until = (timestamp_ns(text, now_ns=context.clock.now_ns()) for text in filters.get("until"))
+    before = min((*_created(context, filters, "before"), *until), default=None)
+    since = max(_created(context, filters, "since"), default=None)
     parents = {state.parent for state in context.views.images}
     found = [
         state
@@ -74,7 +75,6 @@ def filtered(context: ApiContext, filters: Filters, *, every: bool) -> list[Imag
         if state.status is ImageStatus.READY
         and (before is None or state.created_at < before)
         and (since is None or state.created_at > since)
-        and (until is None or state.created_at <= until)
         and prune_label_match(filters, state.labels)
         and ("reference" not in filters or _named(_narrowed(filters, state)))
         and (dangling is None or dangling == (not state.references and not context.views.images.is_part(state)))
@@ -89,10 +89,9 @@ def _named(state: ImageState) -> bool:
     return bool(state.references or state.repository_digests)
 
 
-def _limit(context: ApiContext, filters: Filters, key: str) -> int | None:
-    """Return when the image in a filter was created; for several values, the last one, as in moby."""
-    timestamps = [find(context, name).created_at for name in filters.get(key)]
-    return timestamps[-1] if timestamps else None
+def _created(context: ApiContext, filters: Filters, key: str) -> list[int]:
+    """Return when the images in a filter were created. An image is listed if it meets all of them, as in moby."""
+    return [find(context, name).created_at for name in filters.get(key)]
 
 
 def _narrowed(filters: Filters, state: ImageState) -> ImageState:

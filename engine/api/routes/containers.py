@@ -54,7 +54,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def create() -> Response:
         request = current_request()
         query = Query.of(request)
-        body = await decode_body(request, CreateBody)
+        body = await decode_body(request, CreateBody, eof="EOF")
         creation = Creation(context, body, request.api_version, refusals)
         created = await creation.run(query.text("name"), query.text("platform"), cause_of(request))
         return json_response({"Id": created.id, "Warnings": list(created.warnings)}, 201)

@@ -124,8 +124,8 @@ def test_a_configuration_is_refused_in_dockers_words(config: dict, words: str) -
         ({"isolation": "hyperv"}, 'invalid isolation "hyperv" on linux'),
         ({"shm_size": -1}, "SHM size can not be less than 0"),
         ({"oom_score_adj": 1001}, "Invalid value 1001, range for oom score adj is [-1000, 1000]"),
-        ({"security_opt": ("fish=1",)}, 'invalid --security-opt: "fish=1"'),
-        ({"security_opt": ("no-new-privileges=maybe",)}, 'invalid --security-opt: "no-new-privileges=maybe"'),
+        ({"security_opt": ("fish=1",)}, 'invalid --security-opt 2: "fish=1"'),
+        ({"security_opt": ("no-new-privileges=maybe",)}, 'invalid --security-opt 2: "no-new-privileges=maybe"'),
         ({"sysctls": {"kernel.panic": "1"}}, 'sysctl "kernel.panic" is not in a separate kernel namespace'),
         (
             {"sysctls": {"net.core.somaxconn": "1"}, "network_mode": "host"},

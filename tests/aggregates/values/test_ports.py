@@ -107,8 +107,8 @@ def test_exposing_alone_publishes_nothing() -> None:
     ("bindings", "words"),
     [
         ({"0/tcp": []}, 'invalid port specification: "0/tcp"'),
-        ({"web": []}, 'invalid port specification: "web"'),
-        ({"80-90/tcp": []}, 'invalid port specification: "80-90/tcp"'),
+        ({"web": []}, "invalid JSON: invalid port 'web': invalid syntax"),
+        ({"80-90/tcp": []}, "invalid JSON: invalid port '80-90': invalid syntax"),
         ({"80/tcp": [PortBinding(host_port="many")]}, 'invalid port specification: "many"'),
         ({"80/tcp": [PortBinding(host_port="90-80")]}, 'invalid port specification: "90-80"'),
         ({"80/tcp": [PortBinding(host_ip="localhost")]}, "invalid IP address"),

@@ -311,7 +311,8 @@ def _clone_beneath(base: int, path: bytes, *, recursive: bool) -> int:
     try:
         found = k.open_beneath(base, path)
     except OSError as error:
-        words = "is escaping from its base" if error.errno == errno.EXDEV else (error.strerror or "").lower()
+        escaping = "path concatenation escapes the base directory"
+        words = escaping if error.errno == errno.EXDEV else (error.strerror or "").lower()
         raise MountError(error.errno, f"cannot access path {os.fsdecode(path)}: {words}") from error
     try:
         return k.open_tree(b"", dir_fd=found, recursive=recursive)

@@ -301,7 +301,7 @@ def _absolute(path: str) -> str:
     if "\0" in path:
         raise TaskError("invalid", "invalid argument: a path holds no NUL")
     cleaned = posixpath.normpath("/" + path.lstrip("/"))
-    if posixpath.basename(path) == "." and posixpath.basename(cleaned) != ".":
+    if _base(path) == ".":
         cleaned = cleaned.rstrip("/") + "/."
     elif path.endswith("/") and not cleaned.endswith("/"):
         cleaned += "/"
