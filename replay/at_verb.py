@@ -19,7 +19,7 @@ KINDS = {"ps": "container", "images": "image", "networks": "network", "volumes":
 
 
 def add(verbs: Verbs) -> None:
-    examples = "at 03:00 ps\nat 'yesterday 14:30' ps -a\nat '10m ago' inspect web\nat 03:00 nodes"
+    examples = "at 03:00 ps\nat 'yesterday 14:30' ps -a\nat '10m ago' inspect web\nat 03:00 nodes\nat 03:00 tasks"
     about = "Docker's output at an earlier moment"
     at = verbs.add("at", about, "moment", question=_at, examples=examples, moments=True)
     at.add_argument("view", choices=(*KINDS, *swarm_tables.VIEWS, "inspect"))

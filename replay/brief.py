@@ -6,6 +6,7 @@ from engine.aggregates import exec as x
 from engine.aggregates import network, transfer, volume
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
+from engine.aggregates.task import Phase, TaskRemoved, TaskReported
 from replay import words
 from replay.swarm.words import BOOKKEEPING
 from replay.to_plain import with_short_ids
@@ -14,7 +15,7 @@ _LEDGERS = frozenset({"name", "ports", "segment", "content", "cursor", "build_ca
 _BOOKKEEPING = (
     c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
     volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,
-    transfer.TransferDone, network.NetworkCreated, *BOOKKEEPING,
+    transfer.TransferDone, network.NetworkCreated, TaskRemoved, *BOOKKEEPING,
 )  # fmt: skip
 
 
@@ -27,6 +28,8 @@ def is_notable(recorded: Recorded) -> bool:
             return not recorded.cause.actor.startswith("reactor:")
         case x.ExecCreated() | x.ExecExited():
             return True
+        case TaskReported(seen=seen):
+            return seen.phase in (Phase.PENDING, Phase.RUNNING)
         case event:
             return recorded.kind not in (*_LEDGERS, "exec") and not isinstance(event, _BOOKKEEPING)
 

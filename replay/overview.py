@@ -12,11 +12,14 @@ from replay.log_end import end_of
 from replay.logs import Source
 from replay.reader import LogReader
 from replay.swarm.why import SwarmStories
+from replay.swarm.why_task import TaskStories
 from replay.why import network_name
 
 
 def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[Recorded]) -> tuple[Failure, ...]:
     """Return the failures among consecutive events of one of the logs, newest first."""
     if events and reader.is_of_cluster:
-        return tuple(SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False)).failures(events))
+        swarm = SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
+        found = (*swarm.failures(events), *TaskStories(swarm).failures(events))
+        return tuple(sorted(found, key=lambda failure: -failure.position))
     return failures(reader, events, partial(network_name, reader), log_end=end_of(reader))

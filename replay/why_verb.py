@@ -6,6 +6,8 @@ for layers and blobs, and rebuilt.py for builds.
 
 from __future__ import annotations
 
+import contextlib
+import re
 import shlex
 from argparse import Namespace
 from operator import attrgetter
@@ -27,6 +29,7 @@ from replay.reader import LogReader
 from replay.rebuilt import why_rebuilt
 from replay.swarm import objects
 from replay.swarm.why import SwarmStories
+from replay.swarm.why_task import TaskStories
 from replay.timeline import Filter, timeline
 from replay.timestamps import MomentError
 from replay.to_plain import SECOND_NS, plain, record, rfc3339
@@ -35,6 +38,7 @@ from replay.why_content import why_content
 from replay.why_shared import why_image, why_network, why_volume
 from replay.world import NotFoundError, World
 
+_TASK = re.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
 LATELY_NS = 24 * 3600 * SECOND_NS
 LATELY_EVENTS_MAX = 20_000
 
@@ -45,7 +49,7 @@ def add(verbs: Verbs) -> None:
         "why",
         about,
         question=_why,
-        examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm",
+        examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm\nwhy web.1",
         moments=True,
     )
     help_ = "a name or an id; without one, all failures of the last 24 hours are listed, oldest first"
@@ -81,7 +85,10 @@ def _why(question: Question) -> int:
 
 
 def _in_best_log(question: Question, word: str, times: LocalTime) -> tuple[Question, Story]:
-    """An object of any log comes before a refused request that only named it."""
+    """An object of any log comes before a refused request that only named it, and a task before its container."""
+    if _TASK.fullmatch(word):
+        with contextlib.suppress(NotFoundError):
+            return question.of_swarm, _of_word(question.of_swarm, word, times)
     try:
         question, told = question.in_any_log(lambda one: (one, _of_word(one, word, times)))
     except NotFoundError:
@@ -96,7 +103,8 @@ def _in_best_log(question: Question, word: str, times: LocalTime) -> tuple[Quest
 
 def _of_word(question: Question, word: str, times: LocalTime) -> Story:
     if question.reader.is_of_cluster:
-        return SwarmStories(question.reader, question.sources, times).why(objects.find(question.reader, word))
+        stories = TaskStories(SwarmStories(question.reader, question.sources, times))
+        return stories.why(objects.find(question.reader, word))
     stream = find_stream(question.reader, word)
     return _of_stream(question, stream, times) if stream else _story(question, question.world(), word, times)
 

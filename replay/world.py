@@ -17,13 +17,28 @@ from engine.aggregates.image import ImageState
 from engine.aggregates.network import NetworkState
 from engine.aggregates.node import NodeState
 from engine.aggregates.secret import SecretState
+from engine.aggregates.service import ServiceState
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.task import TaskState
 from engine.aggregates.values.reference import parse
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.archive import states
 from engine.eventlog.codec import LogError
 from replay.reader import LogReader, UnknownEvent
 
-PEOPLE_KINDS = ("container", "image", "network", "volume", "exec", "node", "secret", "config")
+PEOPLE_KINDS = (
+    "container",
+    "image",
+    "network",
+    "volume",
+    "exec",
+    "node",
+    "secret",
+    "config",
+    "service",
+    "task",
+    "swarm_network",
+)
 """Aggregates whose objects users name, in the order of the search. The others are ledgers."""
 
 SINGLE = {"cluster": "swarm", "membership": "engine", "daemon": "engine", "drift": "host", "refusal": "a client"}
@@ -64,9 +79,15 @@ class World:
                     continue
                 raise LogError(f"position {recorded.position}: {error} (see `replay verify`)") from error
             self.states[stream] = state
-            for name in names_of(state):
+            for name in self.names_now(state):
                 self.names.setdefault(stream, {})[name] = None
         return self
+
+    def names_now(self, state: object) -> tuple[str, ...]:
+        """Like `names_of`. A task is named after its service: `web.1`."""
+        if isinstance(state, TaskState) and (service := self.states.get(f"service:{state.service_id}")):
+            return (f"{service.name}.{state.slot}",)
+        return names_of(state)
 
     def ended(self, stream: str) -> bool:
         return self.deciders[stream.partition(":")[0]].terminal(self.states[stream])
@@ -128,7 +149,7 @@ def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int
     living = states.living_at(reader.archive, [each for each in deciders if each in own], position)
     world = World({decider.name: decider for decider in deciders})
     world.states = living.states
-    world.names = {stream: dict.fromkeys(names_of(state)) for stream, state in living.states.items()}
+    world.names = {stream: dict.fromkeys(world.names_now(state)) for stream, state in living.states.items()}
     world.position = living.position
     return world.advance(reader.events(after=living.position, upto=position, kinds=world.deciders))
 
@@ -142,7 +163,7 @@ def names_of(state: Any) -> tuple[str, ...]:
             return (state.settings.name,) if state.settings.name else ()
         case VolumeState():
             return (state.name,)
-        case NodeState() | SecretState() | ConfigState():
+        case NodeState() | SecretState() | ConfigState() | ServiceState() | SwarmNetworkState():
             return (state.name,) if state.name else ()
         case ImageState():
             return tuple(familiar(reference) for reference in sorted(state.references))

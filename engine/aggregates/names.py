@@ -66,7 +66,8 @@ class NameState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def name_key(kind: NameKind, name: str) -> str:
-    return f"{kind.value}/{name}"
+    """Secrets and configs ignore the case of their names, as in swarmkit's store."""
+    return f"{kind.value}/{name.lower() if kind in (NameKind.SECRET, NameKind.CONFIG) else name}"
 
 
 def evolve(state: NameState, event: NameReserved | NameReleased) -> NameState:

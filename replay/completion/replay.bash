@@ -33,7 +33,7 @@ _shtab_replay_show_pos_0_COMPGEN=_replay_objects
 _shtab_replay_blame_pos_0_COMPGEN=_replay_objects
 _shtab_replay_bisect_pos_0_COMPGEN=_replay_objects
 
-_shtab_replay_at_pos_1_choices=(ps images networks volumes nodes secrets configs inspect)
+_shtab_replay_at_pos_1_choices=(ps images networks volumes nodes services tasks secrets configs inspect)
 _shtab_replay_completion_pos_0_choices=(bash zsh)
 _shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export completion show blame bisect fork verify head backup stats)
 

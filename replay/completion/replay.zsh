@@ -47,7 +47,7 @@ _shtab_replay_at_options=(
   "--json[answer in JSON]"
   {-a,--all}"[for ps\: also containers that were not running]"
   ":MOMENT:"
-  ":view:(ps images networks volumes nodes secrets configs inspect)"
+  ":view:(ps images networks volumes nodes services tasks secrets configs inspect)"
   ":for inspect\: a name, an id, or its beginning:"
 )
 

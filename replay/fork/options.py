@@ -40,7 +40,7 @@ def verb(verbs: Verbs, name: str, made: object, *positional: str) -> Parser:
 def add_limits(parser: Parser) -> None:
     """Add the options for `limits`."""
     for option in ("-m --memory", "--memory-swap", "--memory-reservation"):
-        parser.add_argument(*option.split(), type=_size)
+        parser.add_argument(*option.split(), type=size)
     parser.add_argument("-c", "--cpu-shares", type=int)
     parser.add_argument("--cpus", type=float)
     parser.add_argument("--cpuset-cpus")
@@ -71,7 +71,8 @@ def mapping(pairs: Iterable[str]) -> Mapping[str, str]:
     return {name: value for name, _, value in (pair.partition("=") for pair in pairs)}
 
 
-def _size(text: str) -> int:
+def size(text: str) -> int:
+    """Parse a size with a unit, as the CLI does. Return bytes."""
     if text == "-1":
         return -1
     try:

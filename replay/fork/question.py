@@ -46,6 +46,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 def add(verbs: Verbs) -> None:
     about = "the result if something else had been requested"
     examples = "fork --what-if 'rm -f web'\nfork '1h ago' --what-if 'stop db' --until now\nfork --without @412"
+    examples += "\nfork --what-if 'node update --availability drain n2'\nfork --what-if 'node fail n2'"
     verb = verbs.add("fork", about, question=_fork, examples=examples, moments=True)
     verb.add_argument("moment", metavar="MOMENT", nargs="?", default="", help="when the request is made (default: now)")
     verb.add_argument(
@@ -61,6 +62,10 @@ def add(verbs: Verbs) -> None:
 
 def _fork(question: Question) -> int:
     arguments, reader = question.arguments, question.reader
+    if any(words.split()[:1] in (["node"], ["service"]) for words in arguments.what_if):
+        from replay.fork.swarm import what_if  # here, because no other question needs a swarm's planners
+
+        return what_if(question.of_swarm)
     left_out = [_event(question, text) for text in arguments.without]
     if arguments.moment or not left_out:
         moment = question.moment(arguments.moment or "now")

@@ -23,6 +23,8 @@ from engine.aggregates.image import ImageState
 from engine.aggregates.network import NetworkCreateFailed, NetworkState
 from engine.aggregates.node import SILENT, NodeState, NodeWentDown
 from engine.aggregates.refusal import RequestRefused
+from engine.aggregates.service import ServiceRolledBack, ServiceState
+from engine.aggregates.task import TaskEnded, TaskReported, TaskState
 from engine.aggregates.transfer import TransferFailed
 from engine.aggregates.values.health import HealthStatus
 from engine.aggregates.values.ids import short
@@ -31,11 +33,11 @@ from replay import words
 from replay.failures import Failure
 from replay.people import is_person
 from replay.reader import name_of
-from replay.swarm.words import BOOKKEEPING, with_node_names
+from replay.swarm.words import BOOKKEEPING, image_of, with_node_names
 from replay.to_plain import with_short_ids
 from replay.world import SINGLE, World, familiar
 
-LANES = ("container", "network", "image", "volume", "daemon", "cluster", "node", "secret", "config")
+LANES = ("container", "network", "image", "volume", "daemon", "cluster", "node", "secret", "config", "service", "task")
 REFUSALS = "refusal:all"
 """The one row of all refused requests."""
 _FAILURES = (
@@ -165,7 +167,7 @@ class Painter:
     def _status(self, state: object) -> str:
         if isinstance(state, ClusterState) and state.leader:
             return f"led by {self._world.label(f'node:{state.leader}').removeprefix('node ')}"
-        return status_of(state)
+        return state.seen.phase.value if isinstance(state, TaskState) else status_of(state)
 
     def _mark(self, recorded: Recorded, lane: int, *, bad: bool) -> Mark:
         stream = self._lanes[lane].stream
@@ -205,6 +207,10 @@ def is_failure(event: Event, before: Any) -> bool:
             return event.status is HealthStatus.UNHEALTHY
         case RequestRefused():
             return event.refusal.denied
+        case TaskEnded() | TaskReported():
+            return bool(event.seen.error)
+        case ServiceRolledBack():
+            return bool(event.failure)
         case NodeWentDown():
             return event.message == SILENT
         case DaemonStarted():
@@ -242,6 +248,12 @@ def says(state: Any) -> Iterable[tuple[str, str]]:
         case ClusterState():
             yield "term", str(state.term)
             yield "managers", str(len(state.managers))
+        case ServiceState():
+            yield "mode", state.spec.mode.name
+            yield "image", image_of(state.spec)
+        case TaskState():
+            yield "desired", state.desired.value
+            yield "error", state.seen.error
         case NodeState():
             yield "role", state.spec.role.value
             yield "availability", state.spec.availability.value

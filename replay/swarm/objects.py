@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TypeVar
 
-from engine.aggregates import node
+from engine.aggregates import node, task
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Decider
 from engine.aggregates.names import NameKind
+from engine.aggregates.service import ServiceCreated
 from engine.aggregates.values.ids import short
 from replay.host_news import Log, owner_of
 from replay.reader import LogReader, UnknownEvent
 from replay.world import NotFoundError, names_of
 
-KINDS = ("node", "secret", "config")
-_LEDGERS = {"secret": NameKind.SECRET, "config": NameKind.CONFIG}
+KINDS = ("service", "node", "secret", "config", "swarm_network", "task")
+_LEDGERS = {
+    "service": NameKind.SERVICE,
+    "swarm_network": NameKind.NETWORK,
+    "secret": NameKind.SECRET,
+    "config": NameKind.CONFIG,
+}
 _DECIDERS = {decider.name: decider for decider in CLUSTER_DECIDERS}
 SHOWN_MAX = 5
 S = TypeVar("S")
@@ -32,7 +39,19 @@ def state_of(log: Log, decider: Decider[S], key: str, upto: int | None = None) -
 def name_of(log: Log, stream: str) -> str:
     """Return an object's latest name, or ""."""
     kind, _, key = stream.partition(":")
-    return next(iter(names_of(state_of(log, _DECIDERS[kind], key))), "")
+    state = state_of(log, _DECIDERS[kind], key)
+    if isinstance(state, task.TaskState) and state.service_id:
+        # A service never changes its name, and its stream may be long.
+        created = next(log.history(f"service:{state.service_id}")).event
+        return f"{created.revision.spec.name}.{state.slot}" if isinstance(created, ServiceCreated) else ""
+    return next(iter(names_of(state)), "")
+
+
+def tasks_made(log: LogReader, key: str, *, after: int = 0) -> Iterator[tuple[str, task.TaskCreated]]:
+    """Yield the id and the first event of each task that names a service or another task, oldest first."""
+    for recorded in log.events(after=after, kinds=("task",), mentioning=f":{key}"):
+        if isinstance(recorded.event, task.TaskCreated):
+            yield recorded.key, recorded.event
 
 
 def swarm_stream(log: Log) -> str:
@@ -62,8 +81,13 @@ def find(log: LogReader, word: str) -> str:
 
 def _called(log: LogReader, kind: str, name: str) -> list[str]:
     if kind in _LEDGERS:
-        owner = owner_of(log, _LEDGERS[kind], name)
+        owner = owner_of(log, _LEDGERS[kind], name) or owner_of(log, _LEDGERS[kind], name.lower())
         return [f"{kind}:{owner}"] if owner else []
+    if kind == "task":  # `web.1` is the newest task of a slot, `web.1.<id>` also the name of a container
+        service, slot, key, *_ = *name.split("."), "", ""
+        owner = owner_of(log, NameKind.SERVICE, service.lower()) if slot else ""
+        made = tasks_made(log, owner) if owner else ()
+        return [f"task:{one}" for one, event in made if event.slot == slot and one.startswith(key)][-1:]
     nodes = (state_of(log, node.DECIDER, stream.partition(":")[2]) for stream in log.streams("node:"))
     named = sorted((one for one in nodes if one.name == name), key=lambda one: one.created_at)
     return [f"node:{one.id}" for one in [one for one in named if one.status in node.LIVING] or named[-1:]]

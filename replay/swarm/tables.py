@@ -1,11 +1,16 @@
-"""`replay at ... nodes|secrets|configs`: the lists of a swarm at an earlier moment. Pure: rows of text."""
+"""`replay at ... nodes|services|tasks|secrets|configs`: the lists of a swarm at an earlier moment. Pure."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
 from engine.aggregates.node import NodeState, NodeStatus
+from engine.aggregates.service import ServiceState
+from engine.aggregates.task import TaskState
+from engine.aggregates.values.ids import short
+from replay.swarm.words import image_of
 from replay.tables import Table
 from replay.to_plain import human_duration
 from replay.world import World
@@ -44,8 +49,44 @@ def _files(kind: str, world: World, now_ns: int) -> Table:
     return Table(columns=("ID", "NAME", "CREATED", "UPDATED"), rows=rows)
 
 
+def _services(world: World, _now_ns: int) -> Table:
+    wanted: list[TaskState] = [one for one in world.living("task") if one.is_wanted]
+    slots, running = (
+        Counter(one.service_id for one in wanted),
+        Counter(one.service_id for one in wanted if one.is_running),
+    )
+    states: list[ServiceState] = sorted(world.living("service"), key=lambda state: state.name)
+    rows = tuple(
+        (
+            short(one.id),
+            one.name,
+            one.spec.mode.name,
+            f"{running[one.id]}/{slots[one.id] if one.spec.mode.is_global else one.spec.mode.slots}",
+            image_of(one.spec),
+            ", ".join(f"*:{port.published_port}->{port.target_port}/{port.protocol}" for port in one.ports),
+        )
+        for one in states
+        if one.is_present
+    )
+    return Table(columns=("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"), rows=rows)
+
+
+def _tasks(world: World, now_ns: int) -> Table:
+    rows = []
+    states: list[TaskState] = world.living("task")
+    for one in sorted(states, key=lambda one: (one.service_id, one.slot_number, one.slot, -one.serial)):
+        service, node = world.states[f"service:{one.service_id}"], world.states.get(f"node:{one.node_id}")
+        name, image = f"{service.name}.{one.slot}", image_of(service.revisions[one.revision].spec)
+        current = f"{one.seen.phase.value.title()} {human_duration(now_ns - one.seen_at).lower()} ago"
+        where = node.name if node else one.node_id
+        rows.append((short(one.id), name, image, where, one.desired.value.title(), current, one.seen.error))
+    return Table(columns=("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR"), rows=tuple(rows))
+
+
 VIEWS: Mapping[str, tuple[tuple[str, ...], Callable[[World, int], Table]]] = {
     "nodes": (("node", "cluster"), _nodes),
+    "services": (("service", "task"), _services),
+    "tasks": (("task", "service", "node"), _tasks),
     "secrets": (("secret",), partial(_files, "secret")),
     "configs": (("config",), partial(_files, "config")),
 }

@@ -53,14 +53,14 @@ class SwarmStories:
         return Story(
             stream=own[0].stream,
             label=self.label(own[0].stream),
-            verdict=self._readable(text),
+            verdict=self.readable(text),
             failure=failure,
             before=tuple(Change(one.time_ns, with_node_names(_with_person(one), self.label)) for one in lately),
             lately=True,
             facts=tuple((name, with_node_names(value, self.label)) for name, value in facts if value),
         )
 
-    def _readable(self, text: str) -> str:
+    def readable(self, text: str) -> str:
         return as_sentences(with_node_names(text, self.label))
 
     def did(self, recorded: Recorded, what: str) -> str:
@@ -114,7 +114,7 @@ class SwarmStories:
             ("earlier", self.went_down(downs[-1]) if downs else ""),
             ("role", self.setting(own, "role")),
             ("availability", self.setting(own, "availability")),
-            failure=state.status is node.NodeStatus.DOWN and state.message != node.STOPPED,
+            failure=state.status is node.NodeStatus.DOWN and state.message == node.SILENT,
         )
 
     def setting(self, own: Sequence[Recorded], field: str) -> str:
@@ -161,7 +161,7 @@ class SwarmStories:
         told = ((recorded, self._failure(recorded)) for recorded in reversed(events))
         for recorded, text in islice((pair for pair in told if pair[1]), FAILURES_MAX):
             time_ms = recorded.time_ns / 1e6
-            yield Failure(position=recorded.position, time_ms=time_ms, since_ms=time_ms, text=self._readable(text))
+            yield Failure(position=recorded.position, time_ms=time_ms, since_ms=time_ms, text=self.readable(text))
 
     def _failure(self, recorded: Recorded) -> str:
         match recorded.event:

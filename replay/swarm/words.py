@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
-from engine.aggregates import cluster, membership, node, task_file
+from engine.aggregates import cluster, membership, node, service, swarm_network, task, task_file
 from engine.aggregates.decider import Event
+from engine.aggregates.values.service import ServiceSpec
 
 BOOKKEEPING = (
     cluster.ClusterManagerAdded, cluster.ClusterManagerDropped, membership.ClusterChanged,
-    membership.MembershipManagersChanged,
+    membership.MembershipManagersChanged, service.ServiceTasksCounted, service.ServiceRevisionsDropped,
+    service.ServiceAllocated,
 )  # fmt: skip
 """Other events say the same."""
 _NODE = re.compile(r"\bnode ([0-9a-z]{25})\b")
@@ -21,6 +23,7 @@ _PLAIN: Mapping[type[Event], str] = {
     cluster.ClusterRootRotationBegan: "began to replace its root certificate",
     cluster.ClusterRootRotated: "root certificate and join tokens replaced",
     membership.MembershipForked: "went on as the only manager of its swarm",
+    service.ServiceRemoveRequested: "asked to be removed",
     membership.MembershipLeft: "left its swarm",
 }
 
@@ -57,7 +60,41 @@ def of_swarm(event: Event) -> str:
         case task_file.FileUpdated():
             return f"updated{_labels(event.labels)}"
         case _:
-            return _PLAIN.get(type(event), "")
+            return _PLAIN.get(type(event)) or _of_services(event)
+
+
+def _of_services(event: Event) -> str:
+    match event:
+        case service.ServiceCreated(revision=revision):
+            return f"created: {_outline(revision.spec)}"
+        case service.ServiceUpdated(revision=revision):
+            return f"updated: {_outline(revision.spec)}"
+        case service.ServiceRolledBack():
+            return f"rolled back: {event.failure}" if event.failure else "rolled back"
+        case service.ServiceUpdateMoved():
+            return event.progress.message
+        case swarm_network.SwarmNetworkCreated():
+            return f"created with driver {event.settings.driver}"
+        case task.TaskCreated():
+            return f"created: {event.origin.reason}"
+        case task.TaskAssigned():
+            return f"assigned to node {event.node_id}"
+        case task.TaskWanted():
+            verb = {task.Phase.RUNNING: "start", task.Phase.SHUTDOWN: "shut down"}.get(event.desired, "go")
+            return f"told to {verb}: {event.reason}"
+        case task.TaskReported(seen=seen) | task.TaskEnded(seen=seen):
+            return f"{seen.phase.value}: {seen.error}" if seen.error else seen.phase.value
+        case _:
+            return ""
+
+
+def image_of(spec: ServiceSpec) -> str:
+    """Return the image without the digest to which the CLI has pinned it."""
+    return spec.container.image.partition("@")[0]
+
+
+def _outline(spec: ServiceSpec) -> str:
+    return f"{spec.mode.name}, {'' if spec.mode.is_global else f'{spec.mode.slots} of '}{image_of(spec)}"
 
 
 def _labels(labels: Mapping[str, str]) -> str:

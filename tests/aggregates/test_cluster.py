@@ -250,3 +250,9 @@ CHANGE = ReportClusterChange(position=9, type="secret", action="create", actor_i
 def test_a_node_is_in_one_cluster_at_a_time(life: tuple[Command, ...], command: Command, expected: str) -> None:
     """SWM-01, SWM-03."""
     assert outcome(membership.DECIDER, after(membership.DECIDER, *life), command) == expected
+
+
+def test_names_of_secrets_that_differ_only_in_case_conflict() -> None:
+    """SWM-18."""
+    first, second = (ReserveName(kind=NameKind.SECRET, name=name, owner=name) for name in ("db", "DB"))
+    assert first.key == second.key

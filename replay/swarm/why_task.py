@@ -1,0 +1,147 @@
+"""Answers `replay why` for tasks and services, across the swarm's log and the logs of the nodes.
+
+The leader records a reason with each decision. This module follows a reason back to its cause: the person who drained
+the node or changed the service, the node's loss, or the end of the container in the node's own log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates import node, service, task
+from engine.aggregates.decider import Recorded
+from engine.aggregates.task import Phase, TaskState
+from engine.aggregates.values.cluster import Availability
+from replay.failures import FAILURES_MAX, Failure
+from replay.log_end import end_of
+from replay.swarm.objects import state_of, tasks_made
+from replay.swarm.why import SwarmStories
+from replay.why import Story, why
+from replay.world import living_at
+
+FAILED = (Phase.FAILED, Phase.REJECTED)
+TASKS_MAX = 5
+_ENDS = {Phase.COMPLETE: "completed", Phase.FAILED: "failed", Phase.REJECTED: "was rejected"}
+_CHANGES = {
+    service.ServiceCreated: "created",
+    service.ServiceUpdated: "updated",
+    service.ServiceRolledBack: "rolled back",
+    service.ServiceRemoveRequested: "removed",
+}
+
+
+class TaskStories:
+    def __init__(self, swarm: SwarmStories) -> None:
+        self._swarm = swarm
+        self._log, self._times = swarm.log, swarm.times
+
+    def why(self, stream: str) -> Story:
+        """Explain any object of the swarm."""
+        explain = {"task": self._of_task, "service": self._of_service}.get(stream.partition(":")[0])
+        return explain(list(self._log.history(stream))) if explain else self._swarm.why(stream)
+
+    def _task(self, key: str, upto: int | None = None) -> TaskState:
+        return state_of(self._log, task.DECIDER, key, upto)
+
+    def _of_task(self, own: Sequence[Recorded]) -> Story:
+        state = self._task(own[0].key)
+        former = self._task(state.origin.replaces) if state.origin.replaces else None
+        later = tasks_made(self._log, state.id, after=own[0].position) if not state.is_wanted else ()
+        heir = next((self._task(key) for key, event in later if event.origin.replaces == state.id), None)
+        container = self._container(former if former and former.seen.phase in FAILED and state.is_wanted else state)
+        change = "" if former else self._last_change(state.service_id, own[0].position)
+        told = self._swarm.story(
+            own,
+            self._fate(state),
+            ("replaces", self._fate(former) if former else ""),
+            ("origin", change and f"{state.origin.reason}: {change}"),
+            ("replaced by", self._fate(heir) if heir else ""),
+            ("container", container.verdict if container else self._without_container(state)),
+            failure=bool(state.seen.error),
+        )
+        return replace(told, output=container.output if container else ())
+
+    def _container(self, state: TaskState) -> Story | None:
+        log, stream = self._swarm.own_logs.get(state.node_id), f"container:{task.container_of(state.id)}"
+        if log is None or not any(log.history(stream)):
+            return None
+        return why(log, stream, self._times, log.path.parent, log_end=end_of(log))
+
+    def _without_container(self, state: TaskState) -> str:
+        unknown = state.seen.has_container and state.node_id not in self._swarm.own_logs
+        return f"is in the log of node {state.node_id}: add that one with --log" if unknown else ""
+
+    def _fate(self, state: TaskState) -> str:
+        """Return what has become of a task, and why."""
+        label, seen = self._swarm.label(f"task:{state.id}"), state.seen
+        where, error = state.node_id and f" on node {state.node_id}", seen.error and f": {seen.error}"
+        if state.is_wanted and not state.has_ended:
+            return f"{label} has been {seen.phase.value}{where} since {self._times.since(state.seen_at)}{error}."
+        for recorded in self._log.history(f"task:{state.id}"):
+            match recorded.event:
+                case task.TaskWanted(desired=desired, reason=reason) if desired.is_end:
+                    cause, when = self._cause(state, recorded.position, reason), self._times.at(recorded.time_ns)
+                    return f"{label}{where} was told to end {when}, because {reason}. {cause}".rstrip()
+                case task.TaskEnded():
+                    break
+        given_up = " The restart policy does not replace it." if state.given_up else ""
+        return f"{label} {_ENDS.get(seen.phase, 'ended')}{where} {self._times.at(state.seen_at)}{error}.{given_up}"
+
+    def _cause(self, state: TaskState, position: int, reason: str) -> str:
+        """Return what made the leader end a task at a position. Only the enforcer's reasons are about the node."""
+        if not reason.startswith("its node"):
+            return f"{self._last_change(state.service_id, position)}."
+        host = state_of(self._log, node.DECIDER, state.node_id or state.slot, position)
+        own = list(self._log.history(f"node:{host.id}", upto=position))
+        if host.status is node.NodeStatus.REMOVED:
+            return f"{self._swarm.did(own[-1], 'removed the node')}."
+        if host.status is node.NodeStatus.DOWN:
+            return self._swarm.went_down([one for one in own if isinstance(one.event, node.NodeWentDown)][-1])
+        if host.spec.availability is Availability.DRAIN:
+            return f"{self._swarm.setting(own, 'availability')}."
+        updates = [one for one in own if isinstance(one.event, node.NodeUpdated)]
+        return f"{self._swarm.did(updates[-1], 'last changed the node')}." if updates else ""
+
+    def _last_change(self, service_id: str, position: int) -> str:
+        stream = f"service:{service_id}"
+        last = [one for one in self._log.history(stream, upto=position) if type(one.event) in _CHANGES][-1]
+        return self._swarm.did(last, f"{_CHANGES[type(last.event)]} {self._swarm.label(stream)}")
+
+    def _of_service(self, own: Sequence[Recorded]) -> Story:
+        state = state_of(self._log, service.DECIDER, own[0].key)
+        change, mode = self._last_change(state.id, self._log.head), state.spec.mode
+        if not state.is_present:
+            return self._swarm.story(own, f"{change}.")
+        living: list[TaskState] = living_at(self._log, [task.DECIDER], self._log.head).living("task")
+        tasks = [one for one in living if one.service_id == state.id]
+        goal = Phase.COMPLETE if mode.is_job else Phase.RUNNING
+        well = {one.slot for one in tasks if one.seen.phase is goal and (mode.is_job or one.is_wanted)}
+        wanted = len(well | {one.slot for one in tasks if one.is_wanted}) if mode.is_global else mode.slots
+        # Of each other slot the newest task with an error, because its successor only waits.
+        ill = {one.slot: one for one in sorted(tasks, key=lambda one: (bool(one.seen.error), one.serial))}
+        troubles = [self._fate(one) for slot, one in ill.items() if slot not in well] if len(well) < wanted else []
+        text = f"{self._swarm.label(own[0].stream)} has {len(well)} of {wanted} tasks {goal.value}."
+        return self._swarm.story(
+            own,
+            " ".join((text, *troubles[:1])),
+            ("other tasks", " ".join(troubles[1:TASKS_MAX])),
+            ("update", state.update.message if state.update else ""),
+            ("last change", change),
+            failure=bool(troubles),
+        )
+
+    def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
+        """Yield one failure for all tasks of a service that had the same error."""
+        alike: dict[tuple[str, str], list[Recorded]] = {}
+        for recorded in events:
+            if isinstance(recorded.event, task.TaskEnded | task.TaskReported):
+                seen = recorded.event.seen
+                if seen.error and seen.phase in (*FAILED, Phase.PENDING):
+                    alike.setdefault((self._task(recorded.key).service_id, seen.error), []).append(recorded)
+        for group in sorted(alike.values(), key=lambda group: -group[-1].position)[:FAILURES_MAX]:
+            first, last = group[0], group[-1]
+            more = f" That happened {len(group)} times in this service." if group[1:] else ""
+            text = self._swarm.readable(self._fate(self._task(last.key, last.position)) + more)
+            yield Failure(position=last.position, time_ms=last.time_ns / 1e6, since_ms=first.time_ns / 1e6, text=text)
