@@ -1,8 +1,10 @@
 """Imports at first use what most engines never use.
 
 Quart imports templates, a test client, a development server and a second event loop's server, which together take a
-tenth of a second and 7 MiB at each start. While the engine is imported, these modules are replaced by stand-ins that
-import them when they are needed. Python 3.15 can do this itself (PEP 810).
+tenth of a second and 7 MiB at each start. D-Bus and tracked flows are needed only on some hosts.
+
+While the engine is imported, these modules are replaced by stand-ins that import them when they are needed.
+Python 3.15 can do this itself (PEP 810).
 """
 
 from __future__ import annotations

@@ -24,7 +24,6 @@ import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData, Updated
-from hypercorn.protocol import ProtocolWrapper
 from hypercorn.protocol.events import Body, EndBody
 from hypercorn.protocol.events import Event as StreamEvent
 from hypercorn.protocol.events import Request as RequestEvent
@@ -43,7 +42,7 @@ from engine.errors import Fault, PortError
 
 _ABSOLUTE = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
 _ANNOUNCING = frozenset({b"content-length", b"transfer-encoding", b"expect", b"upgrade"})
-"""Headers after which more than the next request may follow."""
+"""Headers that announce a body or another protocol."""
 INBOX_BYTES_MAX = 1 << 18
 HEAD_BYTES_MAX = 1 << 20
 """As in net/http: one header can have the credentials of many registries."""
@@ -102,22 +101,16 @@ class HttpProtocols:
         own = parse_socket_addr(sock.family, sock.getsockname())
         shared = (server.app, server.config, server.context, RequestRunner(nursery), ConnectionState(state))
         end = (False, peer, own, self._take)
-        self._protocol = ProtocolWrapper(*shared, *end, "http/1.1")
-        self._protocol.protocol = EngineProtocol(server.repeats, *shared, *end)
-
-    @property
-    def _http1(self) -> EngineProtocol | None:
-        protocol = self._protocol.protocol
-        return protocol if isinstance(protocol, EngineProtocol) else None
+        self._protocol = EngineProtocol(server.repeats, *shared, *end)
 
     @property
     def takes_a_body(self) -> bool:
         """Whether a request's body is being received."""
-        return self._http1 is not None and self._http1.connection.their_state is h11.SEND_BODY
+        return self._protocol.connection.their_state is h11.SEND_BODY
 
     async def handle(self, data: bytes) -> None:
-        http1, server = self._http1, self._server
-        if http1 is not None and http1.is_between_requests and server.is_open_to(self._peer):
+        http1, server = self._protocol, self._server
+        if http1.is_between_requests and server.is_open_to(self._peer):
             if answer := server.repeats.answer(data):
                 await self._client.rest(idle=False)
                 await self._client.send(answer)
@@ -130,20 +123,17 @@ class HttpProtocols:
         await self._protocol.handle(Closed())
 
     def forget_request(self) -> bytes:
-        """Release the current request for a hijack. Returns the data that was read after it. Raises RuntimeError with
-        HTTP/2, where a request has no connection of its own."""
-        if self._http1 is None:
-            raise RuntimeError("only an HTTP/1.1 request can be hijacked")
-        return self._http1.forget_stream()
+        """Release the current request for a hijack. Returns the data that was read after it."""
+        return self._protocol.forget_stream()
 
     async def _take(self, event: Event) -> None:
         """Handle an event of the protocol."""
         if isinstance(event, RawData):
             await self._client.send(event.data)
         elif isinstance(event, Updated):
-            behind = event.idle and self._http1 is not None and self._http1.connection.trailing_data[0]
-            if behind and self._http1 is not None:
-                self._nursery.start_soon(self._http1.resume, name="next request")
+            behind = event.idle and self._protocol.connection.trailing_data[0]
+            if behind:
+                self._nursery.start_soon(self._protocol.resume, name="next request")
             else:
                 await self._client.rest(idle=event.idle)
         elif isinstance(event, Closed):

@@ -28,6 +28,10 @@ Render = Callable[[], bytes]
 """Returns the body as of now, without waiting. If it raises, the request takes the usual way."""
 
 
+class NotRepeatable(Exception):  # noqa: N818 - no error
+    """A `Render` cannot answer this time, although the request is valid."""
+
+
 def repeatable(render: Render, content_type: str = JSON) -> Response:
     """Return the response of a read that is the same for every client. Its headers must not change while `render`
     returns."""

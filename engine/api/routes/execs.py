@@ -21,7 +21,7 @@ from engine.api.context import ApiContext
 from engine.api.detach import detach_keys
 from engine.api.http.hijack import HIJACKED, hijack
 from engine.api.http.json_bodies import decode_body
-from engine.api.http.repeats import repeatable
+from engine.api.http.repeats import NotRepeatable, repeatable
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty, json_body, json_response
 from engine.api.http.streaming import frame
@@ -88,7 +88,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         def render() -> bytes:
             now = context.views.execs.find(exec_id)
             if now.exec_id in ending and now.status is not ExecStatus.EXITED:
-                raise trio.WouldBlock
+                raise NotRepeatable
             return json_body(inspection(context, now))
 
         return repeatable(render)

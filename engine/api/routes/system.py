@@ -14,7 +14,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Rejected
 from engine.api.context import ApiContext
 from engine.api.http import versions
-from engine.api.http.repeats import repeatable
+from engine.api.http.repeats import NotRepeatable, repeatable
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_body, json_response
 from engine.api.shapes import swarm as swarm_shapes
@@ -39,9 +39,15 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/_ping")  # clients send HEAD first
     async def ping() -> Response:
-        bodies = {swarm_header(): b"OK"}  # there is none to repeat after the header has changed
-        response = repeatable(lambda: bodies[swarm_header()], "text/plain; charset=utf-8")
-        response.headers.extend({**PING_HEADERS, **builder, "Swarm": swarm_header()})
+        swarm = swarm_header()
+
+        def render() -> bytes:
+            if swarm_header() != swarm:
+                raise NotRepeatable
+            return b"OK"
+
+        response = repeatable(render, "text/plain; charset=utf-8")
+        response.headers.extend({**PING_HEADERS, **builder, "Swarm": swarm})
         return response
 
     @routes.get("/version")

@@ -44,8 +44,8 @@ class RegistryClient:
     ) -> None:
         self._policy = policy
         self._backoff_s = backoff_s
-        self._door = Session(policy, silence_s)
-        self._uploads = Uploads(self._door, ATTEMPTS, backoff_s)
+        self._session = Session(policy, silence_s)
+        self._uploads = Uploads(self._session, ATTEMPTS, backoff_s)
 
     async def __aenter__(self) -> RegistryClient:
         return self
@@ -56,10 +56,10 @@ class RegistryClient:
     def configure(self, policy: RegistryPolicy) -> None:
         """Use another policy, from the next request on."""
         self._policy = policy
-        self._door.configure(policy)
+        self._session.configure(policy)
 
     async def aclose(self) -> None:
-        await self._door.aclose()
+        await self._session.aclose()
 
     async def manifest(
         self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
@@ -96,7 +96,7 @@ class RegistryClient:
             try:
                 async with AsyncExitStack() as stack:
                     headers = {"Range": f"bytes={offset}-"} if offset else {}
-                    response = await self._door.open(stack, msgspec.structs.replace(ask, headers=headers))
+                    response = await self._session.open(stack, msgspec.structs.replace(ask, headers=headers))
                     skip = offset if response.status_code == 200 else 0  # The server does not support ranges.
                     async for part in response.aiter_raw():
                         fresh = part[skip:] if skip else part
@@ -109,7 +109,7 @@ class RegistryClient:
             except (httpx.TransportError, PortError) as error:
                 failures = 1 if received else failures + 1
                 if failures >= ATTEMPTS or (isinstance(error, PortError) and not error.retriable):
-                    raise self._door.translated(error, ask) from error
+                    raise self._session.translated(error, ask) from error
             await trio.sleep(self._backoff_s[failures - 1])
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
@@ -132,12 +132,12 @@ class RegistryClient:
     async def search(
         self, domain: str, term: str, limit: int, credentials: Credentials | None
     ) -> tuple[SearchResult, ...]:
-        return await search(self._door, domain, term, limit, credentials)
+        return await search(self._session, domain, term, limit, credentials)
 
     def download(
         self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
     ) -> AbstractAsyncContextManager[WebContent]:
-        return download(self._door.transport, url, headers, request)
+        return download(self._session.transport, url, headers, request)
 
     async def login(self, server: str, credentials: Credentials) -> str:
         host = server.rpartition("://")[2].partition("/")[0]
@@ -156,16 +156,16 @@ class RegistryClient:
 
     async def _login(self, endpoint: Endpoint, credentials: Credentials) -> str:
         url = f"{endpoint.base}/v2/"
-        response, _ = await self._door.transport.send("GET", url, headers={}, verify=endpoint.verify)
+        response, _ = await self._session.transport.send("GET", url, headers={}, verify=endpoint.verify)
         offered = challenges(response)
         bearer = next((challenge for challenge in offered if challenge.scheme == "bearer"), None)
         identity = ""
         if bearer is not None and not credentials.registry_token:
-            identity = await self._door.tokens.identity_token(bearer, credentials)
-        authorization = await self._door.tokens.authorization(offered, "", credentials, url)
+            identity = await self._session.tokens.identity_token(bearer, credentials)
+        authorization = await self._session.tokens.authorization(offered, "", credentials, url)
         if authorization is not None:
             headers = {"Authorization": authorization}
-            response, _ = await self._door.transport.send("GET", url, headers=headers, verify=endpoint.verify)
+            response, _ = await self._session.transport.send("GET", url, headers=headers, verify=endpoint.verify)
         if response.status_code != 200:
             words = f"login attempt to {url} failed with status: {response.status_code} {response.reason_phrase}"
             fault = Fault.UNAUTHORIZED if response.status_code in (401, 403) else Fault.SYSTEM
@@ -200,11 +200,11 @@ class RegistryClient:
         for attempt in range(ATTEMPTS):
             try:
                 async with AsyncExitStack() as stack:
-                    response = await self._door.open(stack, ask)
+                    response = await self._session.open(stack, ask)
                     return response, await bounded(response, limit)
             except (httpx.TransportError, PortError) as error:
                 final = attempt == ATTEMPTS - 1 or isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
                 if final or (isinstance(error, PortError) and not error.retriable):
-                    raise self._door.translated(error, ask) from error
+                    raise self._session.translated(error, ask) from error
             await trio.sleep(self._backoff_s[attempt])
         raise AssertionError("the last attempt returns or raises")

@@ -27,15 +27,15 @@ class _Answer(msgspec.Struct, frozen=True):
 
 
 async def search(
-    door: Session, domain: str, term: str, limit: int, credentials: Credentials | None
+    session: Session, domain: str, term: str, limit: int, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
     """See engine/drivers/ports/registry.py, Registry.search."""
-    places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else endpoints(door.policy, domain)
+    places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else endpoints(session.policy, domain)
     failures: list[PortError] = []
     for endpoint in places:
         url = str(httpx.URL(f"{endpoint.base}/v1/search", params={"q": term, "n": limit}))
         try:
-            return await _ask(door, endpoint, url, credentials)
+            return await _ask(session, endpoint, url, credentials)
         except httpx.TransportError as error:
             failures.append(unreachable(error, url, "search"))
     if domain == DEFAULT_DOMAIN:
@@ -46,7 +46,7 @@ async def search(
             f". If this private registry supports only HTTP or HTTPS with an unknown CA certificate, add "
             f"`--insecure-registry {domain}` to the daemon's arguments. In the case of HTTPS, if you have access to "
             f"the registry's CA certificate, no need for the flag; place the CA certificate at "
-            f"{door.policy.certs_dir}/{domain}/ca.crt"
+            f"{session.policy.certs_dir}/{domain}/ca.crt"
         )
         words = f"invalid registry endpoint {where}: {failures[0].message}{hint}"
         raise PortError("search", words, fault=Fault.INVALID)
@@ -55,15 +55,17 @@ async def search(
 
 
 async def _ask(
-    door: Session, endpoint: Endpoint, url: str, credentials: Credentials | None
+    session: Session, endpoint: Endpoint, url: str, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
     async def sent(headers: dict[str, str]) -> tuple[httpx.Response, bytes]:
-        return await door.transport.send("GET", url, headers=headers, limit=_ANSWER_BYTES_MAX, verify=endpoint.verify)
+        return await session.transport.send(
+            "GET", url, headers=headers, limit=_ANSWER_BYTES_MAX, verify=endpoint.verify
+        )
 
     given = credentials or Credentials()
     response, body = await sent({**given.meta})
     if response.status_code == 401 and given.secret is not None and (offered := challenges(response)):
-        authorization = await door.tokens.authorization(offered, _SCOPE, given.secret, url)
+        authorization = await session.tokens.authorization(offered, _SCOPE, given.secret, url)
         if authorization is not None:
             response, body = await sent({**given.meta, "Authorization": authorization})
     if response.status_code != 200:

@@ -44,8 +44,8 @@ class _Upload(msgspec.Struct, frozen=True, kw_only=True):
 class Uploads:
     """The part of RegistryClient that writes."""
 
-    def __init__(self, door: Session, attempts: int, backoff_s: tuple[float, ...]) -> None:
-        self._door = door
+    def __init__(self, session: Session, attempts: int, backoff_s: tuple[float, ...]) -> None:
+        self._session = session
         self._attempts = attempts
         self._backoff_s = backoff_s
 
@@ -175,11 +175,11 @@ class Uploads:
         """Send one request and return the response; its small body is read and dropped. Raises PortError."""
         try:
             async with AsyncExitStack() as stack:
-                response = await self._door.open(stack, ask)
+                response = await self._session.open(stack, ask)
                 await bounded(response, ERROR_BYTES_MAX)
                 return response
         except (httpx.TransportError, PortError) as error:
-            raise self._door.translated(error, ask) from error
+            raise self._session.translated(error, ask) from error
 
 
 def _place(response: httpx.Response, location: str) -> str:

@@ -94,3 +94,26 @@ async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str)
     launch.spec["process"]["apparmorProfile"] = "docker-default"
     with pytest.raises(PortError, match="(?i)apparmor"):
         await port.runtime.start(launch)
+
+
+async def test_a_restart_waits_until_the_last_run_is_deleted(port: RuntimeFixture, binary: str, tmp_path: Path) -> None:
+    slow = tmp_path / "slow-runtime"
+    slow.write_text(f'#!/bin/sh\ncase "$*" in *" delete "*) sleep 0.3 ;; esac\nexec {binary} "$@"\n')
+    slow.chmod(0o755)
+    launch = port.launch("echo", "ahoy", runtime=str(slow))
+    await port.run(launch)
+    assert await port.run(replace(launch, run=2)) == (0, "ahoy\nahoy\n")
+
+
+async def test_the_environment_of_an_exec_does_not_stay_on_disk(port: RuntimeFixture, binary: str) -> None:
+    launch = port.launch("sleep", "60", runtime=binary)
+    await port.runtime.start(launch)
+    await port.runtime.execute(command := port.exec_of(launch, "true"))
+    await port.exit_of(launch, command.exec_id)
+    await port.runtime.list()
+    assert list(port.directory.glob(f"exec/bundles/*/{command.exec_id}*")) == []
+
+
+async def test_a_runtime_that_writes_no_pid_fails_the_start(port: RuntimeFixture) -> None:
+    with pytest.raises(PortError, match="gave no reason"):
+        await port.runtime.start(port.launch("true", runtime="/bin/true"))

@@ -24,7 +24,7 @@ def test_an_end_that_cannot_be_told_does_not_hide_the_next_one(tmp_path: Path, m
                     raise ValueError(child)
                 told.append(child)
 
-        monkeypatch.setattr(supervisor._lives, "reap", reap)
+        monkeypatch.setattr(supervisor._table, "reap", reap)
         supervisor._loop.watch(readable, lambda events: supervisor._on_child(readable))
         os.write(writable, b"\0")
         supervisor._loop.turn(0)

@@ -48,7 +48,7 @@ def exec_list(**changes: Any) -> bytes:
     made = plan.exec_plan(ExecLaunch(exec_id="e", container_id="c", process=process, stdio=Stdio(tty=True)))
     made |= {"user_namespace": None, "cgroup": {"into": "", "join": (9,)}}
     made["process"] |= {"seccomp": bytes(8), "seccomp_early": True, **changes}
-    return steps.further(made, SETTINGS, waits=True)
+    return steps.exec_process(made, SETTINGS, waits=True)
 
 
 def test_the_numbers_of_system_calls_are_the_kernels() -> None:

@@ -23,7 +23,7 @@ class NoLogServer(Exception):  # noqa: N818 - the start's complaint, for the run
     """The server cannot be reached. The message is moby's."""
 
 
-async def open_door(plan: dict[str, Any]) -> int:
+async def connect_to_log(plan: dict[str, Any]) -> int:
     """Return a connected socket for the writer; -1 if there is no server, or if the start does not wait for it. Raises
     NoLogServer."""
     server = plan.get("server")

@@ -22,7 +22,7 @@ import trio
 from engine.aggregates.values.security import APPARMOR_DEFAULT
 from engine.bulkhead import Bulkhead
 from engine.drivers.linux.apparmor import AppArmor
-from engine.drivers.linux.logs.connect import NoLogServer, open_door
+from engine.drivers.linux.logs.connect import NoLogServer, connect_to_log
 from engine.drivers.linux.logs.log_driver import LinuxLogDriver
 from engine.drivers.linux.logs.table import LOG_DRIVERS
 from engine.drivers.linux.runtime import cgroup_plan, plan, scope_plan, systemd
@@ -210,18 +210,18 @@ class LinuxRuntime:
         fds = (launch.netns_fd,) if launch.netns_fd >= 0 else ()
         log = prepared["stdio"]["log"]
         try:
-            door = await open_door(log)
+            log_fd = await connect_to_log(log)
         except NoLogServer as error:
             raise plan.no_log(str(error)) from error
         try:
-            log["handed"] = door >= 0
-            pid: int = await self._connection.request(verb, (*fds, door) if door >= 0 else fds, plan=prepared)
+            log["handed"] = log_fd >= 0
+            pid: int = await self._connection.request(verb, (*fds, log_fd) if log_fd >= 0 else fds, plan=prepared)
         except Refusal as refusal:
             await self._groups.leave_scope(launch.container_id)
             raise start_error("start", prefix, refusal) from refusal
         finally:
-            if door >= 0:
-                os.close(door)
+            if log_fd >= 0:
+                os.close(log_fd)
         key = (launch.container_id, launch.run, "")
         if key not in self._exits:
             self._running[key] = pid

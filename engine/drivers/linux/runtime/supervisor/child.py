@@ -245,7 +245,7 @@ def _die_with_supervisor(settings: Settings) -> None:
         os._exit(127)
 
 
-def further(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
+def exec_process(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
     """request: the plan, a pidfd of the container's first process, and whether the child waits (prefork.py)."""
     plan, target, waits = request
     _enter(plan, target, settings)
@@ -253,7 +253,7 @@ def further(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: 
     _run(plan["process"], stdio, slave, settings, report, inside=False, waits=waits)
 
 
-STEPS = {"container": container, "further": further}
+STEPS = {"container": container, "exec": exec_process}
 """By the names that are sent to a child with its own memory (fresh.py)."""
 
 
@@ -263,7 +263,7 @@ def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
     _die_with_supervisor(settings)
     p.restore_signals(settings.ignored_signals)
     p.confine(plan["process"], p.open_label(plan["process"]))
-    _go_through(plan["cgroup"]["join"])
+    _join_opened_cgroup(plan["cgroup"]["join"])
     if plan["oom_score_adj"] is not None:
         _write("/proc/self/oom_score_adj", str(plan["oom_score_adj"]).encode())
     remapped = plan["user_namespace"] is not None
@@ -379,9 +379,9 @@ def _join_cgroup(cgroup: GroupPlan) -> None:
         _write(path, b"0")
 
 
-def _go_through(doors: tuple[int, ...]) -> None:
+def _join_opened_cgroup(join_files: tuple[int, ...]) -> None:
     """Like `_join_cgroup`, with files that are open already."""
-    for fd in doors:
+    for fd in join_files:
         os.write(fd, b"0")
 
 

@@ -15,7 +15,6 @@ import time
 BACKLOG_MAX = 1 << 20
 HEAD_S = 1.0
 """How long output waits for a client that does not read the headers of the response."""
-_GONE = (BrokenPipeError, ConnectionResetError, ConnectionAbortedError, TimeoutError)
 
 
 class Client:

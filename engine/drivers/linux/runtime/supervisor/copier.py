@@ -126,14 +126,14 @@ class Copier:
             self._supervised = False
             self._loop.unwatch(self._control.fileno())
             for ident in list(self._parting):
-                self._say_part([], ident)
+                self._heard_part([], ident)
             for stream in list(self._streams.values()):
                 self._finish(stream)
             return
         (verb, *arguments), fds = message
-        getattr(self, "_say_" + verb)(fds, *arguments)
+        getattr(self, "_heard_" + verb)(fds, *arguments)
 
-    def _say_open(self, fds: list[int], container: str, exec_id: str, run: int, shape: StreamPlan) -> None:
+    def _heard_open(self, fds: list[int], container: str, exec_id: str, run: int, shape: StreamPlan) -> None:
         """The descriptors come in the order stdout, stderr, stdin, log, spool, as far as `shape` has them."""
         stream = Stream((container, exec_id), run, shape)
         for number, there in ((1, shape["stdout"]), (2, shape["stderr"])):
@@ -162,7 +162,7 @@ class Copier:
             self._pass_input(stream, client, b"")
             self._watch_client(stream, client)
 
-    def _say_attach(
+    def _heard_attach(
         self, fds: list[int], ident: int, container: str, exec_id: str, want: dict[str, bool], keys: bytes, early: bytes
     ) -> None:
         client = Client(ident, fds[0], want, keys, early)
@@ -180,7 +180,7 @@ class Copier:
             # Input stays in the socket until there is a process. Only a disconnect is handled.
             self._loop.watch(client.fileno, lambda events: self._leave(None, client, "gone"), 0)
 
-    def _say_exited(self, fds: list[int], container: str, exec_id: str, run: int) -> None:
+    def _heard_exited(self, fds: list[int], container: str, exec_id: str, run: int) -> None:
         stream = self._streams.get((container, exec_id))
         if stream is None or stream.run != run:
             self._tell("drained", container, exec_id, run)
@@ -196,25 +196,25 @@ class Copier:
             del self._hung[fd]
             self._end_output(stream, fd)
 
-    def _say_abort(self, fds: list[int], container: str, exec_id: str) -> None:
+    def _heard_abort(self, fds: list[int], container: str, exec_id: str) -> None:
         """The start failed or was never requested: disconnect the clients that waited for output."""
         for client in self._early.pop((container, exec_id), []):
             self._leave(None, client, "aborted")
 
-    def _say_hold(self, fds: list[int]) -> None:
+    def _heard_hold(self, fds: list[int]) -> None:
         self._held += fds
 
-    def _say_release(self, fds: list[int]) -> None:
+    def _heard_release(self, fds: list[int]) -> None:
         """The supervisor has closed what it sent with `hold`, so these may be the last descriptors of their pipes."""
         while self._held:
             self._loop.after(0, object(), partial(self._pipes.close, self._held.pop()))
 
-    def _say_part(self, fds: list[int], ident: int) -> None:
+    def _heard_part(self, fds: list[int], ident: int) -> None:
         client = self._parting.pop(ident, None)
         if client is not None:
             client.close()
 
-    def _say_cancel(self, fds: list[int], ident: int) -> None:
+    def _heard_cancel(self, fds: list[int], ident: int) -> None:
         client, key = self._clients.get(ident, (None, ("", "")))
         if client is not None:
             self._leave(self._streams.get(key), client, "gone")
@@ -454,8 +454,9 @@ class Copier:
             self._tell("stdin_closed", stream.key[0], stream.key[1], stream.run)
 
     def _leave(self, stream: Stream | None, client: Client, reason: str) -> None:
-        if self._clients.pop(client.ident, None) is None:
+        if client.ident not in self._clients:
             return
+        _, key = self._clients.pop(client.ident)
         self._loop.unwatch(client.fileno)
         self._loop.forget(client)
         had_stdin = client.stdin
@@ -467,10 +468,8 @@ class Copier:
                 stream.stdin_closing = True
                 self._flush_input(stream)
             self._resume(stream)
-        else:
-            for waiting in self._early.values():
-                if client in waiting:
-                    waiting.remove(client)
+        elif waiting := [other for other in self._early.pop(key, ()) if other is not client]:
+            self._early[key] = waiting
         if reason == "eof" and self._supervised:
             self._parting[client.ident] = client
         else:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from .tracked_process import Process
 
 
+AGAIN_S = 0.5
 PARTING_S = 5.0
 """After the end of its stream, a client that outlived its engine waits at most this long until the log has the exit."""
 
@@ -82,9 +83,19 @@ class CopierLink:
     # ---- messages to the copier
 
     def open(self, process: Process) -> None:
-        what, fds = process.stream()
+        """Pass the streams of a process to the copier. If descriptors are short now, this is repeated."""
         self._undrained[process.run_key] = process
+        try:
+            what, fds = process.stream()
+        except OSError:
+            self._loop.after(AGAIN_S, process.run_key, lambda: self._open_again(process))
+            return
+        self._loop.forget(process.run_key)
         self._say(("open", process.id, process.exec_id, process.run, what), fds)
+
+    def _open_again(self, process: Process) -> None:
+        if process.run_key in self._undrained:
+            self.open(process)
 
     def exited(self, process: Process) -> None:
         self._say(("exited", process.id, process.exec_id, process.run))
@@ -95,9 +106,11 @@ class CopierLink:
             self._say(("hold",), fds)
             self._say(("release",))
 
-    def abort(self, container: str, exec_id: str) -> None:
+    def abort(self, container: str, exec_id: str, run: int) -> None:
         """There will be no output: disconnect the clients that attached before the start."""
         self._say(("abort", container, exec_id))
+        if (container, exec_id, run) not in self._undrained:
+            self._heard_drained(container, exec_id, run)
 
     def attach(self, connection: Connection, client_fd: int, container: str, exec_id: str, *details: object) -> int:
         """Return the attachment's number. Its end is pushed as `stream_end` to the engine that requested it."""

@@ -57,6 +57,8 @@ class EngineConnections:
         connection.outbox.append((sequence, ok, value))
         if len(connection.outbox) == 1:
             self._flush(connection)
+        elif len(connection.outbox) > OUTBOX_MAX:
+            self._drop(connection)
 
     def _on_connect(self, events: int) -> None:
         sock, _ = self._listener.accept()
@@ -101,10 +103,7 @@ class EngineConnections:
             try:
                 wire.send(connection.sock, connection.outbox[0])
             except BlockingIOError:
-                if len(connection.outbox) > OUTBOX_MAX:
-                    self._drop(connection)
-                else:
-                    self._loop.want_write(connection.sock.fileno(), True)
+                self._loop.want_write(connection.sock.fileno(), True)
                 return
             except OSError:
                 self._drop(connection)

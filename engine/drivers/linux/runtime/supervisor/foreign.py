@@ -67,8 +67,18 @@ class Bundle:
         return [self.runtime, *self.flags, "--root", self.state, *log]
 
     def pid(self, tag: str) -> int:
-        with open(f"{self.path}/{tag}.pid") as file:
-            return int(file.read())
+        """Return the pid that the runtime wrote; 0 if it wrote none."""
+        try:
+            with open(f"{self.path}/{tag}.pid") as file:
+                return max(0, int(file.read()))
+        except (OSError, ValueError):
+            return 0
+
+    def forget(self, tag: str) -> None:
+        """Delete the files of an exec that has started. One has its environment."""
+        for path in (f"{self.path}/{tag}.{ending}" for ending in ("json", "pid", "log", "sock")):
+            if os.path.exists(path):
+                os.unlink(path)
 
     def complaint(self, tag: str) -> str:
         """Return the runtime's log (JSON lines), which the engine parses."""

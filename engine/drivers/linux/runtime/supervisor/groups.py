@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from .plans import GroupPlan
 
 
-DOORS_KEPT = 16
+JOIN_FILES_KEPT = 16
 
 
 class Groups:
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._doors: dict[str, tuple[int, ...]] = {}
+        self._join_files: dict[str, tuple[int, ...]] = {}
         self._live: dict[str, GroupPlan] = {}
         self._dying: dict[str, GroupPlan] = {}
 
@@ -45,13 +45,13 @@ class Groups:
                 claim.write(group["trees"][0]["path"])
         self._live[container] = group
 
-    def doors(self, container: str) -> tuple[int, ...]:
+    def join_files(self, container: str) -> tuple[int, ...]:
         """Return descriptors of the files with which a process joins a cgroup. They stay open for the most recently
         used containers, because execs often come in series. Raises OSError."""
-        doors = self._doors.pop(container, None)
-        if doors is None:
-            if len(self._doors) >= DOORS_KEPT:
-                self._shut(next(iter(self._doors)))
+        join_files = self._join_files.pop(container, None)
+        if join_files is None:
+            if len(self._join_files) >= JOIN_FILES_KEPT:
+                self._close_join_files(next(iter(self._join_files)))
             opened: list[int] = []
             try:
                 for path in self._live[container]["join"]:
@@ -60,18 +60,18 @@ class Groups:
                 for fd in opened:
                     os.close(fd)
                 raise
-            doors = tuple(opened)
-        self._doors[container] = doors
-        return doors
+            join_files = tuple(opened)
+        self._join_files[container] = join_files
+        return join_files
 
-    def _shut(self, container: str) -> None:
-        for fd in self._doors.pop(container, ()):
+    def _close_join_files(self, container: str) -> None:
+        for fd in self._join_files.pop(container, ()):
             os.close(fd)
 
     def discard(self, container: str, unknown: GroupPlan | None = None) -> None:
         """Kill what is left in the cgroup and remove it, now or in a later `sweep`. unknown: the cgroup of a container
         that an earlier supervisor created."""
-        self._shut(container)
+        self._close_join_files(container)
         group = self._live.pop(container, unknown)
         if group and group["trees"]:
             cgroups.kill(group)

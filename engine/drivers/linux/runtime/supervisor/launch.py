@@ -105,7 +105,7 @@ def fork_exec(plan: ExecPlan, stdio: Stdio, target: int, settings: Settings, *, 
     with Report() as report:
         kept = {target, *plan["cgroup"]["join"]}
         pid = _clone(0, plan["cgroup"]["into"])
-        _go_on(pid, "further", (plan, target, waits), stdio, settings, kept, report, anew=plan["traced"])
+        _go_on(pid, "exec", (plan, target, waits), stdio, settings, kept, report, anew=plan["traced"])
     return 0, report, (pid,)
 
 
@@ -136,7 +136,7 @@ def _clone(flags: int, cgroup: str, pid_namespace: int = -1, *, user_namespace: 
     cgroup_fd = os.open(cgroup, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
     try:
         if user_namespace >= 0:
-            return _clone_by_elder(flags, cgroup_fd, user_namespace)
+            return _clone_in_user_namespace(flags, cgroup_fd, user_namespace)
         if pid_namespace >= 0:
             k.setns(pid_namespace, k.CLONE_NEWPID)
         try:
@@ -151,12 +151,12 @@ def _clone(flags: int, cgroup: str, pid_namespace: int = -1, *, user_namespace: 
             os.close(cgroup_fd)
 
 
-def _clone_by_elder(flags: int, cgroup_fd: int, user_namespace: int) -> int:
+def _clone_in_user_namespace(flags: int, cgroup_fd: int, user_namespace: int) -> int:
     """Clone a child whose new namespaces belong to a user namespace. A process cannot leave a user namespace again, so
     a first child enters it and creates the second one, which is also a child of the supervisor."""
     readable, writable = os.pipe2(os.O_CLOEXEC)
-    elder = k.clone3(0)
-    if elder == 0:
+    helper = k.clone3(0)
+    if helper == 0:
         try:
             k.setns(user_namespace, k.CLONE_NEWUSER)
             pid = k.clone3(flags | k.CLONE_PARENT, cgroup_fd)
@@ -170,7 +170,7 @@ def _clone_by_elder(flags: int, cgroup_fd: int, user_namespace: int) -> int:
     os.close(writable)
     answer = int(os.read(readable, 32) or b"-%d" % errno.ECHILD)
     os.close(readable)
-    os.waitpid(elder, 0)
+    os.waitpid(helper, 0)
     if answer < 0:
         raise OSError(-answer, os.strerror(-answer))
     return answer

@@ -1,7 +1,7 @@
 """Starts containers and execs without another OCI runtime, in one of two ways.
 
 The first way is a list of system calls (steps.py) that a child of the runner follows (runner.py). The second is a child
-of this interpreter (launch.py, child.py). It is used if there is no runner, if no list can say the plan, and after a
+of this interpreter (launch.py, child.py). It is used if there is no runner, if the plan has no list, and after a
 step of the list has failed. So only the second way has error messages and rare cases.
 """
 
@@ -33,12 +33,12 @@ CAP_SYS_MODULE, CAP_SYS_PTRACE = 1 << 16, 1 << 19
 class NativeRuns:
     """null: an open /dev/null."""
 
-    def __init__(self, loop: Loop, settings: Settings, null: int, groups: Groups, lives: ProcessTable) -> None:
-        self._settings, self._null, self._groups, self._lives = settings, null, groups, lives
-        self._runner = Runner(lives.helpers, settings)
-        self._ahead = Prefork(loop, lives.helpers)
+    def __init__(self, loop: Loop, settings: Settings, null: int, groups: Groups, table: ProcessTable) -> None:
+        self._settings, self._null, self._groups, self._table = settings, null, groups, table
+        self._runner = Runner(table.helpers, settings)
+        self._prefork = Prefork(loop, table.helpers)
         self._capabilities = 0
-        lives.on_container_end = self._ahead.end_all
+        table.on_container_end = self._prefork.end_all
 
     def prepare(self) -> None:
         self._capabilities = _own_capabilities()
@@ -46,7 +46,7 @@ class NativeRuns:
 
     def end(self) -> None:
         """End the children that belong to no container."""
-        self._ahead.end_all()
+        self._prefork.end_all()
         self._runner.end()
 
     def start(self, fds: list[int], plan: ContainerPlan) -> Process:
@@ -61,8 +61,8 @@ class NativeRuns:
             "seccomp_early": plan["process"]["seccomp_early"],
         }
         if plan["pid_namespace"]:
-            donor = self._lives.by_pid.get(int(plan["pid_namespace"].split("/")[2]))
-            process.pids = donor.pids if donor else ""
+            donor = self._table.by_pid.get(int(plan["pid_namespace"].split("/")[2]))
+            process.pids_of = donor.pids_of if donor else ""
 
         def by_list(stdio: Stdio) -> Forked:
             joined = joins + [(netns, k.CLONE_NEWNET)] * (netns >= 0)
@@ -73,12 +73,11 @@ class NativeRuns:
 
         def by_interpreter(stdio: Stdio) -> Forked:
             rootfs.allow_another_mount(plan["rootfs"])
-            plan["traced"] = self._lives.is_traced(process.pids)
+            plan["traced"] = self._table.is_traced(process.pids_of)
             return launch.fork_container(plan, stdio, netns, joins, self._settings)
 
         try:
-            netns = process.take_log(fds)
-            netns = process.hold(os.dup(netns)) if netns >= 0 else -1
+            netns = process.take_descriptors(fds)
             # Joining a pid namespace affects only children of the process; see child.py.
             paths = (*plan["joins"], (plan["pid_namespace"], k.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]
@@ -87,47 +86,47 @@ class NativeRuns:
             process.close()
             self._groups.discard(container)
             raise
-        self._lives.hear(process)
+        self._table.hear(process)
         return process
 
     def prepare_exec(self, target: Process, plan: ExecPlan) -> None:
         """Prepare for an `execute` with the same plan. Raises OSError."""
         key, given = (target.id, plan["exec_id"]), self._given(target, plan)
-        if self._ahead.wants(key, given):
-            self._ahead.keep(self._fork_exec(target, plan, waits=True), given)
+        if self._prefork.wants(key, given):
+            self._prefork.keep(self._fork_exec(target, plan, waits=True), given)
 
     def execute(self, target: Process, plan: ExecPlan) -> Process:
         """Begin an additional process in the container whose first process is `target`. Raises OSError."""
-        process = self._ahead.release((target.id, plan["exec_id"]), self._given(target, plan))
+        process = self._prefork.release((target.id, plan["exec_id"]), self._given(target, plan))
         process = process or self._fork_exec(target, plan, waits=False)
-        self._lives.hear(process)
+        self._table.hear(process)
         return process
 
     def _given(self, target: Process, plan: ExecPlan) -> bytes:
         """Return everything on which the child of an exec depends."""
-        return wire.encode((plan, target.pid, self._lives.is_traced(target.pids)))
+        return wire.encode((plan, target.pid, self._table.is_traced(target.pids_of)))
 
     def _fork_exec(self, target: Process, plan: ExecPlan, *, waits: bool) -> Process:
         process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
-        process.pids = target.pids
+        process.pids_of = target.pids_of
         plan["process"] = {**plan["process"], **target.filter}
         plan["user_namespace"] = target.user
 
         def entrance() -> int:
-            if self._lives.find(target.id) is not target:  # its pid may be another process's by now
+            if self._table.find(target.id) is not target:  # its pid may be another process's by now
                 raise ProcessLookupError(3, f"container {target.id} is not running")
-            plan["cgroup"] = {"into": target.group["into"], "join": self._groups.doors(target.id)}
+            plan["cgroup"] = {"into": target.group["into"], "join": self._groups.join_files(target.id)}
             return process.hold(k.pidfd_open(target.pid))
 
         def by_list(stdio: Stdio) -> Forked:
             given = (stdio.stdin, stdio.stdout, stdio.stderr, entrance(), *plan["cgroup"]["join"])
-            listed = steps.further(plan, self._settings, waits=waits)
+            listed = steps.exec_process(plan, self._settings, waits=waits)
             pid, report = self._runner.create(0, plan["cgroup"]["into"], given, listed)
             return 0, report, (pid,)
 
         def by_interpreter(stdio: Stdio) -> Forked:
-            plan["traced"] = self._lives.is_traced(target.pids)
-            is_ordered = self._lives.find(*process.key) is process
+            plan["traced"] = self._table.is_traced(target.pids_of)
+            is_ordered = self._table.find(*process.key) is process
             return launch.fork_exec(plan, stdio, entrance(), self._settings, waits=waits and not is_ordered)
 
         try:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import _thread
 import os
 import select
+import sys
 import time
 
 TYPE_CHECKING = False
@@ -55,6 +56,7 @@ class Pipes:
             _thread.start_new_thread(self._watch, ())
             self._run()
         except Exception:
+            sys.excepthook(*sys.exc_info())
             os._exit(1)  # the supervisor starts another copier
 
     def read(self, fd: int) -> bytes:

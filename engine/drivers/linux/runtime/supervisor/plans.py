@@ -197,7 +197,7 @@ class ExecPlan(TypedDict):
 
 
 class ExitRecord(TypedDict):
-    """An exit as the engine and the journal have it. The last three are missing after a restart of the supervisor."""
+    """An exit as the engine and the journal have it. The last two are missing after a restart of the supervisor."""
 
     container_id: str
     run: int

@@ -27,8 +27,8 @@ Key = tuple[str, str]
 
 
 class Prefork:
-    """helpers: functions by pid, called with the exit status of a reaped child. `given` is what a child was made
-    for; it is used only for the same."""
+    """helpers: functions by pid, called with the exit status of a reaped child. `given` is an encoded plan: a
+    child is used only for the plan that it was made for."""
 
     def __init__(self, loop: Loop, helpers: dict[int, Callable[[int], None]]) -> None:
         self._loop, self._helpers = loop, helpers
@@ -40,7 +40,7 @@ class Prefork:
 
     def keep(self, process: Process, given: bytes) -> None:
         self._waiting[process.key] = process, given
-        self._helpers[process.builders[0]] = lambda status: self._take(process.key).close()
+        self._helpers[process.helpers[0]] = lambda status: self._take(process.key).close()
         self._loop.after(WAIT_S, process.key, lambda: self._end(process.key))
 
     def release(self, key: Key, given: bytes) -> Process | None:
@@ -72,8 +72,8 @@ class Prefork:
 
     def _end(self, key: Key) -> None:
         process = self._take(key)
-        os.kill(process.builders[0], signal.SIGKILL)  # it is not reaped yet, so the pid still belongs to it
-        self._helpers[process.builders[0]] = lambda status: None
+        os.kill(process.helpers[0], signal.SIGKILL)  # it is not reaped yet, so the pid still belongs to it
+        self._helpers[process.helpers[0]] = lambda status: None
         process.close()
 
     def _take(self, key: Key) -> Process:

@@ -1,7 +1,7 @@
 """The last steps before exec: limits, capabilities, user, seccomp, terminal, and finding the program.
 
-Their order is important. The filter is loaded as late as the capabilities for it allow. After it come only capset and
-execve, so that a narrow profile need not allow more than for any other runtime.
+Their order is important. A narrow filter is loaded as late as the capabilities for it allow: only capset and execve
+follow, so it need not allow more than for any other runtime. A wide one is loaded early (`filter_early`).
 """
 
 from __future__ import annotations
@@ -129,6 +129,7 @@ def become(process: ProcessPlan) -> None:
         os.setresuid(process["uid"], process["uid"], process["uid"])
     if process["umask"] >= 0:
         os.umask(process["umask"])
+    k.prctl(k.PR_SET_DUMPABLE, 0)  # a change of user resets it to fs.suid_dumpable
 
 
 def filter_early(process: ProcessPlan) -> None:

@@ -33,7 +33,7 @@ STOPPED_LOOK_S, STOPPED_LOOKS = 0.5, 6
 """Other processes in a container can stop a process before it executes its program. It is continued this many times,
 then killed."""
 DECLINED_LINES_MAX = 64
-KILLED_IN_SETUP = "the process was killed before it could become the program"
+KILLED_IN_SETUP = "the process was killed before its program began"
 
 
 class ProcessTable:
@@ -67,16 +67,12 @@ class ProcessTable:
 
     def is_traced(self, pids: str) -> bool:
         """Whether any process in this container's pid namespace may trace others."""
-        return any(process.traces and process.pids == pids for process in self._by_key.values())
+        return any(process.traces and process.pids_of == pids for process in self._by_key.values())
 
     @property
     def starting(self) -> int:
         """The number of containers whose first process has not executed its program yet."""
         return sum(not process.exec_id for process in self._starting)
-
-    @property
-    def containers(self) -> set[str]:
-        return {container for container, _ in self._by_key}
 
     def ooms(self, process: Process) -> int:
         return self._ooms.count(process)
@@ -86,7 +82,7 @@ class ProcessTable:
     def hear(self, process: Process) -> None:
         """Wait until a child execs. The child exists already, or its helper will fork it."""
         assert process.report is not None
-        self.helpers.update((pid, lambda status: None) for pid in process.builders)
+        self.helpers.update((pid, lambda status: None) for pid in process.helpers)
         if process.pid:
             self.by_pid[process.pid] = process
         self.enter(process)
@@ -107,7 +103,7 @@ class ProcessTable:
     def adopt(self, process: Process) -> None:
         """Take over a process that a foreign runtime has started. It may have ended already."""
         self.by_pid[process.pid] = process
-        self._is_there(process)
+        self._on_start(process)
         if process.pid in self._strays:
             self._on_exit(process, self._strays.pop(process.pid))
 
@@ -123,7 +119,7 @@ class ProcessTable:
         self._loop.forget(process)
         report.close()
         if note.kind == "ready":
-            self._is_there(process)
+            self._on_start(process)
         elif note.kind == "error":
             self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
         elif note.kind == "declined" and process.second_way is not None:
@@ -139,11 +135,11 @@ class ProcessTable:
 
     def _fork_again(self, process: Process, second_way: Callable[[], None], *, reaped: bool) -> None:
         """Fork a process in the second way, when the children of the first are gone, and their overlay with them."""
-        left = {pid for pid in process.builders if pid in self.helpers}
+        left = {pid for pid in process.helpers if pid in self.helpers}
         left |= {process.pid} if process.pid and not reaped else set()
         self._remove(process)
         self._copier.close_pipes(process.take_pipes())
-        process.pid, process.builders, process.second_way = 0, (), None
+        process.pid, process.helpers, process.second_way = 0, (), None
         self.enter(process)
 
         def go_on(status: int = 0) -> None:
@@ -177,7 +173,7 @@ class ProcessTable:
 
         self._loop.after(STOPPED_LOOK_S, process, look)
 
-    def _is_there(self, process: Process) -> None:
+    def _on_start(self, process: Process) -> None:
         process.started, process.begun_ns = True, time.monotonic_ns()
         self._starting.discard(process)
         process.settle()
@@ -187,22 +183,22 @@ class ProcessTable:
 
     def fail(self, process: Process, message: str, exit_code: int, number: int, *, reaped: bool) -> None:
         """The child failed before it executed its program: clean up, then reply."""
-        self._end_builders(process)
+        self._end_helpers(process)
         if not reaped and process.pid:
             self._end(process.pid)
         self._remove(process)
         self._copier.close_pipes(process.take_pipes())
         process.close()
-        self._copier.abort(process.id, process.exec_id)
+        self._copier.abort(*process.run_key)
         if process.bundle is not None and not process.exec_id:
             self._clean(process.bundle)
         if not process.exec_id:
             self._groups.discard(process.id)
         self._reply(process, False, {"message": message, "errno": number, "exit_code": exit_code})
 
-    def _end_builders(self, process: Process) -> None:
+    def _end_helpers(self, process: Process) -> None:
         """End the helpers before the first process, which ends only when its pid namespace has no other process."""
-        for pid in process.builders:
+        for pid in process.helpers:
             if pid in self.helpers:
                 self._end(pid)
 
@@ -212,9 +208,8 @@ class ProcessTable:
         self.helpers[pid] = lambda status: None
 
     def _reply(self, process: Process, ok: bool, value: object) -> None:
-        if process.answer is not None:
-            self._engines.answer(*process.answer, ok, value)
-            process.answer = None
+        while process.callers:
+            self._engines.answer(*process.callers.pop(), ok, value)
 
     def _remove(self, process: Process) -> None:
         self.by_pid.pop(process.pid, None)
@@ -254,7 +249,7 @@ class ProcessTable:
     def kill(self) -> None:
         """Kill all processes of containers, and wait for all children."""
         for process in self._starting:
-            self._end_builders(process)
+            self._end_helpers(process)
             self._learn_pid(process)
         for pid in self.by_pid:
             os.kill(pid, signal.SIGKILL)
@@ -266,7 +261,7 @@ class ProcessTable:
     def _on_exit(self, process: Process, status: int) -> None:
         now = time.time_ns()
         if not process.started:
-            self._end_builders(process)
+            self._end_helpers(process)
             self._on_report(process, reaped=True)
             if not process.started:
                 return

@@ -52,13 +52,13 @@ class Supervisor:
         self._copier = CopierLink(
             self._loop,
             self._engines,
-            lambda process: process.pid in self._lives.by_pid,
-            lambda key: key in self._lives.exits,
+            lambda process: process.pid in self._table.by_pid,
+            lambda key: key in self._table.exits,
         )
-        self._lives = ProcessTable(self._loop, self._engines, self._groups, self._journal, self._copier, self._clean)
+        self._table = ProcessTable(self._loop, self._engines, self._groups, self._journal, self._copier, self._clean)
         self._null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
-        self._foreign = ForeignRuns(exec_root, self._settings, self._null, self._groups, self._lives)
-        self._native = NativeRuns(self._loop, self._settings, self._null, self._groups, self._lives)
+        self._foreign = ForeignRuns(exec_root, self._settings, self._null, self._groups, self._table)
+        self._native = NativeRuns(self._loop, self._settings, self._null, self._groups, self._table)
         self._placeholders: set[int] = set()
         self._idle_since = time.monotonic()
         self._stopping = False
@@ -70,7 +70,7 @@ class Supervisor:
         os.makedirs(self._settings.mountpoint, 0o700, exist_ok=True)
         os.makedirs(self._exec_root + "/groups", 0o700, exist_ok=True)
         for exit_ in self._journal.read():
-            self._lives.exits[exit_["container_id"], exit_["exec_id"], exit_["run"]] = exit_
+            self._table.exits[exit_["container_id"], exit_["exec_id"], exit_["run"]] = exit_
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Containers get the limit with which the engine was started. The supervisor itself needs many descriptors.
         self._settings.limits = [(resource.RLIMIT_NOFILE, soft, hard)]
@@ -96,7 +96,7 @@ class Supervisor:
 
     def _reap(self) -> None:
         try:
-            self._lives.reap()
+            self._table.reap()
         except Exception:
             # Other children may have ended too, and there will be no further signal for them
             self._loop.after(0, "reap", self._reap)
@@ -113,7 +113,7 @@ class Supervisor:
 
     def _is_idle(self) -> bool:
         """The supervisor ends after a time without engines and processes."""
-        if self._engines or self._lives.starting or self._lives.by_pid or self._lives.exits or self._copier:
+        if self._engines or self._table.starting or self._table.by_pid or self._table.exits or self._copier:
             self._idle_since = time.monotonic()
             return False
         return time.monotonic() - self._idle_since >= IDLE_S
@@ -131,7 +131,7 @@ class Supervisor:
         try:
             return self._start(caller, fds, plan)
         finally:
-            process, placeholder = self._lives.find(plan["container_id"]), plan["placeholder"]
+            process, placeholder = self._table.find(plan["container_id"]), plan["placeholder"]
             if process is not None and process.second_way is not None:  # the cgroup must outlive its first child
                 process.releases.append(lambda: self._release(placeholder))
             else:
@@ -139,16 +139,16 @@ class Supervisor:
 
     def _start(self, caller: tuple[Connection, int], fds: list[int], plan: ContainerPlan) -> object:
         container, run = plan["container_id"], plan["run"]
-        known = self._lives.find(container)
+        known = self._table.find(container)
         if known is not None:
             if known.run != run:
                 raise FileExistsError(17, f"container {container} runs already")
             if not known.started:
-                known.answer = caller
+                known.callers.append(caller)
             return known.pid if known.started else LATER
-        if (container, "", run) in self._lives.exits:
+        if (container, "", run) in self._table.exits:
             return 0
-        self._native.start(fds, plan).answer = caller
+        self._native.start(fds, plan).callers.append(caller)
         return LATER
 
     def _do_hold(self, caller: tuple[Connection, int], fds: list[int]) -> int:
@@ -156,7 +156,7 @@ class Supervisor:
         replaces it; otherwise it ends by itself."""
         pid = launch.fork_placeholder()
         self._placeholders.add(pid)
-        self._lives.helpers[pid] = lambda status: self._placeholders.discard(pid)
+        self._table.helpers[pid] = lambda status: self._placeholders.discard(pid)
         return pid
 
     def _do_release(self, caller: tuple[Connection, int], fds: list[int], *, pid: int) -> None:
@@ -168,35 +168,37 @@ class Supervisor:
 
     def _do_execute(self, caller: tuple[Connection, int], fds: list[int], *, plan: ExecPlan) -> object:
         container, exec_id = plan["container_id"], plan["exec_id"]
-        target = self._lives.find(container)
+        target = self._table.find(container)
         if target is None or not target.started:
             raise ProcessLookupError(3, f"container {container} is not running")
-        known = self._lives.find(container, exec_id)
+        known = self._table.find(container, exec_id)
         if known is not None:
             if not known.started:
-                known.answer = caller
+                known.callers.append(caller)
             return known.pid if known.started else LATER
+        if (container, exec_id, target.run) in self._table.exits:
+            return 0
         if target.bundle is not None:
             self._foreign.execute(caller, target, plan)
         else:
-            self._native.execute(target, plan).answer = caller
+            self._native.execute(target, plan).callers.append(caller)
         return LATER
 
     def _do_expect(self, caller: tuple[Connection, int], fds: list[int], *, plan: ExecPlan) -> None:
         """Prepare for an `execute` with the same plan."""
-        target = self._lives.find(plan["container_id"])
-        if target is not None and target.can_be_entered and self._lives.find(target.id, plan["exec_id"]) is None:
+        target = self._table.find(plan["container_id"])
+        if target is not None and target.can_be_entered and self._table.find(target.id, plan["exec_id"]) is None:
             self._native.prepare_exec(target, plan)
 
     def _do_start_foreign(self, caller: tuple[Connection, int], fds: list[int], *, plan: ForeignPlan) -> object:
         """Like `start`, with another OCI runtime. `plan["config"]` is its config.json."""
         container, run = plan["container_id"], plan["run"]
-        known = self._lives.find(container)
+        known = self._table.find(container)
         if known is not None and known.run == run and known.started:
             return known.pid
         if known is not None:
             raise FileExistsError(17, f"container {container} runs already")
-        if (container, "", run) in self._lives.exits:
+        if (container, "", run) in self._table.exits:
             return 0
         self._foreign.start(caller, fds, plan)
         return LATER
@@ -207,7 +209,7 @@ class Supervisor:
     def _do_signal(
         self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, exec_id: str, number: int
     ) -> object:
-        process = self._lives.find(container_id, exec_id)
+        process = self._table.find(container_id, exec_id)
         if process is None or not process.pid:  # pid 0 would mean the supervisor's own process group
             return False
         # The pid cannot be in use by another process: a dead child keeps it until this process has reaped it.
@@ -221,13 +223,13 @@ class Supervisor:
                 "run": process.run,
                 "exec_id": process.exec_id,
                 "pid": process.pid,
-                "ooms": self._lives.ooms(process),
+                "ooms": self._table.ooms(process),
                 "group": process.group["trees"][0]["path"] if process.group["trees"] else "",
             }
-            for process in self._lives.by_pid.values()
+            for process in self._table.by_pid.values()
             if process.started
         ]
-        return {"running": running, "exits": list(self._lives.exits.values()), "starting": self._lives.starting}
+        return {"running": running, "exits": list(self._table.exits.values()), "starting": self._table.starting}
 
     def _do_forget(
         self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, run: int, exec_id: str,
@@ -235,13 +237,13 @@ class Supervisor:
     ) -> None:  # fmt: skip
         """`group`: for a container that an earlier supervisor started; its leftovers are killed and removed too.
         Clients that wait for an exec which will not run are disconnected."""
-        self._lives.exits.pop((container_id, exec_id, run), None)
+        self._table.exits.pop((container_id, exec_id, run), None)
         self._journal.forget(container_id, run, exec_id)
         self._copier.known((container_id, exec_id, run))
-        if self._lives.find(container_id, exec_id) is not None:
+        if self._table.find(container_id, exec_id) is not None:
             return
         if exec_id:
-            self._copier.abort(container_id, exec_id)
+            self._copier.abort(container_id, exec_id, run)
         else:
             self._groups.discard(container_id, group)
 
@@ -264,7 +266,7 @@ class Supervisor:
         height: int,
         width: int,
     ) -> None:
-        process = self._lives.find(container_id, exec_id)
+        process = self._table.find(container_id, exec_id)
         if process is None:
             raise ProcessLookupError(3, "no such process")
         process.resize(height, width)
@@ -273,18 +275,18 @@ class Supervisor:
         self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, run: int, exec_id: str
     ) -> object:
         key = (container_id, exec_id, run)
-        process = self._lives.find(container_id, exec_id)
+        process = self._table.find(container_id, exec_id)
         if not self._copier.is_undrained(key) and (process is None or process.run != run):
             return None
         self._copier.when_drained(key, *caller)
         return LATER
 
     def _do_shutdown(self, caller: tuple[Connection, int], fds: list[int]) -> None:
-        """Kill everything and end the supervisor. Only for tests, never used when an engine stops."""
+        """Kill everything and end the supervisor. For `teardown` and tests; an engine that stops never does it."""
         self._native.end()
         for pid in list(self._placeholders):
             self._release(pid)
-        self._lives.kill()
+        self._table.kill()
         self._groups.discard_all()
         deadline = time.monotonic() + SHUTDOWN_S
         while not self._groups.sweep() and time.monotonic() < deadline:

@@ -27,7 +27,7 @@ ARGUMENTS = 6
 
 
 class UnsupportedError(ValueError):
-    """No list can say this."""
+    """The plan needs something that a list cannot express."""
 
 
 class Register(int):

@@ -77,7 +77,7 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     return _whole(*steps, _run(plan, settings, inside=not plan["pid_namespace"], waits=False))
 
 
-def further(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
+def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
     """Return the list of an exec, whose one namespace descriptor is a pidfd of the container. waits: for an order on
     its socket before it touches the container's files. Raises UnsupportedError."""
     if plan["user_namespace"] is not None:

@@ -34,13 +34,13 @@ NO_FILTER: FilterPlan = {"seccomp": b"", "seccomp_flags": 0, "seccomp_early": Fa
 
 
 class Process:
-    """The container's first process (exec_id "") or an exec. answer: the request that waits for the start. fds: the
+    """The container's first process (exec_id "") or an exec. callers: requests that wait for the start. fds: the
     supervisor's ends of its pipes, by name. master: of its terminal, or -1. log_fd: the log's file or the connection to
     its server, until a copier has it. spool_fd: entries that its server has not taken yet (logs/spool.py)."""
 
-    __slots__ = ("answer", "begun_ns", "builders", "bundle", "exec_id", "fds", "filter", "group", "id", "kills_group",
-                 "log_fd", "master", "pid", "pids", "releases", "report", "run", "second_way", "shape",
-                 "spool_fd", "started", "traces", "user")  # fmt: skip
+    __slots__ = ("begun_ns", "bundle", "callers", "exec_id", "fds", "filter", "group", "helpers", "id", "kills_group",
+                 "log_fd", "master", "pid", "pids_of", "releases", "report", "run", "second_way", "shape", "spool_fd",
+                 "started", "traces", "user")  # fmt: skip
 
     def __init__(self, container_id: str, exec_id: str, run: int, shape: StdioPlan) -> None:
         self.id, self.exec_id, self.run, self.shape = container_id, exec_id, run, shape
@@ -50,7 +50,7 @@ class Process:
         self.bundle: Bundle | None = None
         """Set if a foreign runtime runs the process."""
         self.report: Report | None = None
-        self.answer: tuple[Connection, int] | None = None
+        self.callers: list[tuple[Connection, int]] = []
         self.started = False
         self.master = self.log_fd = self.spool_fd = -1
         self.fds: dict[str, int] = {}
@@ -58,9 +58,9 @@ class Process:
         self.kills_group = False
         self.filter: FilterPlan = NO_FILTER
         """The part of its plan about the seccomp filter."""
-        self.builders: tuple[int, ...] = ()
-        """The helpers that create its file tree, until it is complete."""
-        self.pids = container_id
+        self.helpers: tuple[int, ...] = ()
+        """Children that its start needs: one that forks it into a pid namespace, one that builds its file tree."""
+        self.pids_of = container_id
         """The container whose pid namespace it is in."""
         self.traces = False
         """Whether it may inspect the processes that it sees."""
@@ -84,13 +84,13 @@ class Process:
         """Whether the supervisor can start execs in the container now."""
         return self.started and self.bundle is None
 
-    def take_log(self, fds: list[int]) -> int:
+    def take_descriptors(self, fds: list[int]) -> int:
         """Keep the connection to the log server, which is the last descriptor if there is one. Returns the network
-        namespace, or -1."""
+        namespace, which stays open until the start is over, or -1."""
         if self.shape["log"].get("handed"):
             self.log_fd = os.dup(fds[-1])
             fds = fds[:-1]
-        return fds[0] if fds else -1
+        return self.hold(os.dup(fds[0])) if fds else -1
 
     def hold(self, fd: int) -> int:
         """Return a descriptor, and close it when the process has started or failed."""
@@ -108,7 +108,7 @@ class Process:
         self._close_stdio()
         theirs: list[int] = []
         try:
-            self.pid, self.report, self.builders = fork(self.open_stdio(null, theirs, uid))
+            self.pid, self.report, self.helpers = fork(self.open_stdio(null, theirs, uid))
         finally:
             for fd in theirs:
                 os.close(fd)
@@ -141,7 +141,7 @@ class Process:
 
     def stream(self) -> tuple[StreamPlan, tuple[int, ...]]:
         """Return what a copier needs: the shape, and duplicates of stdout, stderr, stdin and the log, as far as they
-        exist."""
+        exist. Raises OSError; nothing is taken then."""
         shape = self.shape
         if shape["tty"]:
             names = [self.master]
@@ -151,17 +151,19 @@ class Process:
             names = [self.fds["stdout"], self.fds["stderr"]]
         if "stdin" in self.fds:
             names.append(self.fds["stdin"])
-        fds = [os.dup(fd) for fd in names]
         if self.log_fd < 0 and shape["log"]["driver"] in FILES:
             self.log_fd = open_log(shape["log"]["path"])
-        has_log = self.log_fd >= 0
-        if has_log:
-            fds.append(self.log_fd)
-            self.log_fd = -1
         if self.spool_fd < 0 and shape["log"]["driver"] in SERVERS and not shape["log"]["queue"]["lossy"]:
             self.spool_fd = os.memfd_create("spool", os.MFD_CLOEXEC)
-        if self.spool_fd >= 0:
-            fds.append(os.dup(self.spool_fd))
+        fds: list[int] = []
+        try:
+            fds.extend(os.dup(fd) for fd in (*names, self.log_fd, self.spool_fd) if fd >= 0)
+        except OSError:
+            _close(*fds)
+            raise
+        has_log = self.log_fd >= 0
+        _close(self.log_fd)
+        self.log_fd = -1
         what: StreamPlan = {
             "tty": shape["tty"],
             "stdin_once": shape["stdin_once"],
