@@ -11,21 +11,27 @@ made of a static busybox, so tests that need a package manager or a known digest
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import signal
 import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.support.images import busybox_image
+from tests.support.images import TestImage, add, busybox_layer, image_of
 from tests.support.registry import running_registry, tool
 
 IMAGES = (
     "library/busybox:latest library/busybox:stable library/busybox:stable-musl library/alpine:latest "
     "amd64/debian:bullseye-20230109-slim tonistiigi/hellofs:latest"
 ).split()
+ADDUSER = b"""#!/bin/sh
+n=$((996 + $(wc -l < /etc/passwd)))
+echo "$2:x:$n:$n::/home/$2:/bin/sh" >> /etc/passwd && echo "$2:x:$n:" >> /etc/group
+"""
 DOCKERD = '#!/bin/sh\ncd {root} && exec {python} -m engine "$@"\n'
 
 
@@ -36,7 +42,7 @@ def main(programs: Path, pattern: str) -> int:
     with tempfile.TemporaryDirectory(prefix="bk", ignore_cleanup_errors=True) as folder:
         work = Path(folder)
         with running_registry(work / "mirror") as registry:
-            image = busybox_image()
+            image = _look_alike()
             for name, _, tag in (each.partition(":") for each in IMAGES):
                 registry.push(name, tag, image)
         (work / "registry").symlink_to(tool("docker-registry"))
@@ -53,6 +59,17 @@ def main(programs: Path, pattern: str) -> int:
             return subprocess.run(command, env=environment, cwd=work, check=False).returncode
         finally:
             _end_processes(folder)
+
+
+def _look_alike() -> TestImage:
+    """Debian's busybox lacks `adduser`, and the image of our tests lacks the usual users."""
+    layer = io.BytesIO(busybox_layer())
+    with tarfile.open(fileobj=layer, mode="a") as tar:
+        users = {"root": 0, "daemon": 1, "bin": 2, "nobody": 65534}
+        add(tar, "etc/passwd", "".join(f"{name}:x:{n}:{n}::/{name}:/bin/sh\n" for name, n in users.items()).encode())
+        add(tar, "etc/group", "".join(f"{name}:x:{n}:\n" for name, n in users.items()).encode())
+        add(tar, "bin/adduser", ADDUSER, 0o755)
+    return image_of(layer.getvalue())
 
 
 def _end_processes(folder: str) -> None:

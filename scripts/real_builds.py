@@ -24,7 +24,7 @@ SERVER = "http://127.0.0.1:8000"
 FETCH = """
 . /etc/os-release
 mirror=$(apt-get indextargets --format '$(REPO_URI)' "Release: $VERSION_CODENAME" | head -n 1)
-mmdebstrap --quiet --variant=apt --aptopt="$(apt-config dump Acquire::http)" "$VERSION_CODENAME" debian.tar "$mirror"
+mmdebstrap --quiet --variant=apt "$VERSION_CODENAME" debian.tar "$mirror"
 mkdir -p debs/partial && tar -xOf debian.tar ./var/lib/dpkg/status > status
 apt-get install -qq --download-only --no-install-recommends -o Dir::State::status="$PWD/status" \\
     -o Dir::Cache::archives="$PWD/debs" -o Debug::NoLocking=1 python3-venv nodejs gcc libc6-dev make jq
@@ -40,7 +40,7 @@ APT = """RUN --mount=type=cache,target=/var/cache/apt,sharing=locked \\
 APPLICATIONS = {
     "debian": {"Dockerfile": f"""FROM scratch
 ADD --unpack=true {SERVER}/debian.tar /
-RUN echo "deb [trusted=yes] {SERVER}/debs ./" > /etc/apt/sources.list && rm -f /etc/apt/apt.conf.d/99mmdebstrap
+RUN echo "deb [trusted=yes] {SERVER}/debs ./" > /etc/apt/sources.list
 {APT} jq
 CMD jq -rn '"hello" + " debian"'
 """},

@@ -71,10 +71,11 @@ class SourceExcerpt(Message, frozen=True):
 
 
 class Version(Message, frozen=True):
-    FIELDS: ClassVar[str] = "package=1:s version=2:s revision=3:s"
+    FIELDS: ClassVar[str] = "package=1:s version=2:s revision=3:s dockerfile=4:s"
     package: str = ""
     version: str = ""
     revision: str = ""
+    dockerfile: str = ""
 
 
 class Worker(Message, frozen=True):

@@ -52,10 +52,15 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
     with_provenance: bool = False
     codec: Codec = Codec()
     epoch_s: int | None = None
+    has_epoch: bool = False
     rewrite_times: bool = False
     split: bool | None = None
     prefix: str = ""
     annotations: tuple[Annotation, ...] = ()
+
+    def epoch(self, of_frontend: int | None) -> int | None:
+        """Return SOURCE_DATE_EPOCH. The output's own attribute wins, also if it is empty."""
+        return self.epoch_s if self.has_epoch else of_frontend
 
     def annotated(self, place: str, platform: str = "") -> dict[str, str]:
         """Return the annotations of one place; those for the platform win over those for all."""
@@ -96,6 +101,7 @@ def output_of(exporter: Exporter, number: int) -> Output:
         with_provenance=push if inline is None else inline,
         codec=_codec(given),
         epoch_s=epoch_of(given.get("source-date-epoch", "")),
+        has_epoch="source-date-epoch" in given,
         rewrite_times=bool(flag(given, "rewrite-timestamp")),
         split=flag(given, "platform-split"),
         prefix=given.get("attestation-prefix", ""),

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.reference import parse
 from engine.aggregates.values.rfc3339 import fixed_time_of
+from engine.build.dockerfile.interface import DOCKERFILE, DOCKERFILE_VERSION
 from engine.build.dockerfile.platforms import spelled
 from engine.build.graph import Graph, Vertex
 from engine.build.manifests import Attestation, Json, digest_set, package_url, present
@@ -108,6 +109,7 @@ class _Facts:
         self._execs = [one.operation for one in run.graph.vertices.values() if isinstance(one.operation, Exec)]
         self._options = {name: without_credentials(value) for name, value in run.options.items()}
         self._hidden = {name for name in run.options if not asked.is_whole and name.startswith((ARGUMENT, "label:"))}
+        self._language = present(dockerfileVersion=run.frontend == DOCKERFILE and DOCKERFILE_VERSION)
         self._has_request = bool(run.frontend) and not self._hidden
         self._is_hermetic = not self.folders and all(one.network == Network.NONE for one in self._execs)
         self._steps: dict[str, str] = {digest: f"step{number}" for number, digest in enumerate(run.graph.vertices)}
@@ -117,7 +119,9 @@ class _Facts:
             buildType=_TYPE_V1,
             resolvedDependencies=self._materials(),
             externalParameters={"configSource": self._config_source("path"), "request": self._request()},
-            internalParameters=present(buildConfig=self._build_config(), builderPlatform=spelled(self._run.host)),
+            internalParameters=present(
+                buildConfig=self._build_config(), builderPlatform=spelled(self._run.host), **self._language
+            ),
         )
         metadata = {
             "invocationId": self._run.build_id,
@@ -138,7 +142,7 @@ class _Facts:
             invocation={
                 "configSource": self._config_source("entryPoint"),
                 "parameters": self._request(),
-                "environment": {"platform": spelled(self._run.host)},
+                "environment": {"platform": spelled(self._run.host), **self._language},
             },
             buildConfig=self._build_config(),
             metadata={

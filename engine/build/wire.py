@@ -97,6 +97,8 @@ def _element(number: int, kind: str, value: Any) -> bytes:
 
 
 def _varint(value: int) -> bytes:
+    if value < 0x80:
+        return value.to_bytes()
     out = bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)

@@ -1,7 +1,7 @@
 """An HTTP/2 connection over an open stream, as server or client: concurrent streams with back-pressure.
 
 Owns flow control, the order of writing, and how much memory the other side can fill. A slow reader delays only its own
-stream: the stream's window is returned when its data was read, the connection's window at once, unless very much is
+stream: the stream's window is returned when its data was read, the connection's window soon, unless very much is
 unread. Only this module imports the `h2` library. Does not know what is sent.
 """
 
@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import h2.config
 import h2.connection
@@ -36,6 +36,8 @@ STREAMS_MAX = 1000
 HEADERS_BYTES_MAX = 1 << 20
 UNANSWERED_MAX = 100_000
 """Frames that a peer may send while it reads nothing. Replies to them wait in memory (CVE-2019-9512)."""
+_STREAK, _STREAK_GAP_S, _SMALL_BYTES, _GATHERING_S = 100, 0.01, 16 << 10, 0.001
+"""A peer that writes small frames without a pause is read less often, because each read wakes several tasks."""
 _PREFACE_BYTES, _FRAMES_AT_ONCE = 24, 50
 
 Headers = Sequence[tuple[str, str]]
@@ -57,6 +59,13 @@ class Gone(Exception):  # noqa: N818 - it says what became of the stream
     def __init__(self, words: str, code: int | None = None) -> None:
         super().__init__(words)
         self.code = code
+
+
+class _Frames(h2.connection.H2Connection):
+    def _receive_frame(self, frame: Any) -> list[h2.events.Event]:
+        """The library writes all data of a frame in hexadecimal digits for its trace, even if that is off."""
+        frame._body_repr = str
+        return super()._receive_frame(frame)
 
 
 class Stream:
@@ -172,7 +181,7 @@ class Connection:
             validate_outbound_headers=False,
             normalize_outbound_headers=False,
         )
-        self._frames = h2.connection.H2Connection(config)
+        self._frames = _Frames(config)
         self._streams: dict[int, Stream] = {}
         self._unread = self._held = self._withheld = 0
         """Bytes, of all streams; and the part of the connection's window that is to be returned later."""
@@ -238,7 +247,10 @@ class Connection:
         """All data of a stream was read, or never will be."""
         self._unread -= stream.unread
         stream.unread = 0
-        if self._withheld and self._unread <= UNREAD_BYTES_MAX:
+        self._return_window()
+
+    def _return_window(self) -> None:
+        if self._withheld >= STREAM_WINDOW_BYTES and self._unread <= UNREAD_BYTES_MAX:
             size, self._withheld = self._withheld, 0
             with suppress(Gone):
                 self.act(lambda frames: frames.increment_flow_control_window(size))
@@ -293,6 +305,7 @@ class Connection:
     async def _read(self, nursery: trio.Nursery) -> None:
         data = self._early or await self._transport.receive_some(READ_BYTES)
         joiner = Joiner(_PREFACE_BYTES if self._serve else 0)
+        streak = 0
         while data and self._unanswered < UNANSWERED_MAX:
             frames = joiner.frames(data, self._frames.max_inbound_frame_size, FRAME_BYTES_MAX)
             for number, frame in enumerate(frames, 1):
@@ -302,7 +315,11 @@ class Connection:
                 if not number % _FRAMES_AT_ONCE:
                     await trio.lowlevel.checkpoint()
             self._has_frames.set()  # replies to PING and SETTINGS, and the connection's window
+            since = trio.current_time()
+            if streak > _STREAK and len(data) < _SMALL_BYTES:
+                await trio.sleep(_GATHERING_S)
             data = await self._transport.receive_some(READ_BYTES)
+            streak = streak + 1 if trio.current_time() - since < _STREAK_GAP_S else 0
 
     def _handle(self, event: h2.events.Event, nursery: trio.Nursery) -> None:
         if isinstance(event, h2.events.RequestReceived):
@@ -311,10 +328,8 @@ class Connection:
             nursery.start_soon(self._serve_one, stream, name=f"http2 stream {stream.id}")
             return
         if isinstance(event, h2.events.DataReceived) and event.flow_controlled_length:
-            if self._unread <= UNREAD_BYTES_MAX:
-                self._frames.increment_flow_control_window(event.flow_controlled_length)
-            else:
-                self._withheld += event.flow_controlled_length
+            self._withheld += event.flow_controlled_length
+            self._return_window()
         if isinstance(event, h2.events.WindowUpdated | h2.events.RemoteSettingsChanged):
             for each in list(self._streams.values()):
                 each.wake()

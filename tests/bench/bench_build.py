@@ -1,9 +1,9 @@
-"""Compares image builds with a real dockerd: `sudo .venv/bin/python -m tests.bench.bench_build [ROUNDS]`.
+"""Compares builds with a real dockerd: `sudo .venv/bin/python -m tests.bench.bench_build [ROUNDS [WORD]]`.
 
 Both engines build in turns with the same `docker buildx build`, whose own time is included in all figures, and create
 an image each time. dockerd is Debian's, with a bridge and no firewall; each engine has its own network namespace. The
 output is medians in seconds for Ishmael and dockerd, and their ratio: first the time until the client has ended, then
-the processor time of the engine.
+the processor time of the engine. WORD chooses rows: `steps` or `context`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,6 @@ class Peer:
             **os.environ,
             "DOCKER_HOST": host,
             "DOCKER_CONFIG": str(config),
-            "BUILDX_NO_DEFAULT_ATTESTATIONS": "1",
         }
 
     def docker(self, *words: str) -> subprocess.CompletedProcess[str]:
@@ -72,7 +71,8 @@ class Peer:
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def build(self, folder: Path, *options: str) -> Cost:
-        begun, before = time.perf_counter(), self.cpu_s()
+        os.sync()  # what the last build and the changes of the context have left to write
+        before, begun = self.cpu_s(), time.perf_counter()
         done = self.docker("buildx", "build", "--progress=plain", "-t", "bench", *options, str(folder))
         assert done.returncode == 0, f"{self.name}: {done.stderr[-2000:]}"
         return Cost(time.perf_counter() - begun, self.cpu_s() - before)
@@ -107,11 +107,13 @@ def changed(folder: Path) -> Path:
     return moved
 
 
-def measures(work: Path) -> Iterator[tuple[str, Callable[[Peer], Cost]]]:
+def measures(work: Path, word: str = "") -> Iterator[tuple[str, Callable[[Peer], Cost]]]:
     """Yield (description, one round for an engine)."""
     yield "ten steps, all cached", lambda peer: peer.build(steps(work / "same", fresh=False))
     yield "ten steps on the default network", lambda peer: peer.build(steps(work / "steps"))
     yield "ten steps without network", lambda peer: peer.build(steps(work / "steps"), "--network=none")
+    if word == "steps":
+        return
     many, few = [context(work / "many", FILES, FILE_BYTES)], [context(work / "few", 20, 10 << 20)]
 
     def anew(folder: list[Path]) -> Callable[[Peer], Cost]:
@@ -124,10 +126,9 @@ def measures(work: Path) -> Iterator[tuple[str, Callable[[Peer], Cost]]]:
     yield f"a context of {FILES:,} files, 200 MB", anew(many)
 
     def unchanged(peer: Peer) -> Cost:
-        peer.build(many[0])
         return peer.build(many[0])
 
-    yield "the same again, unchanged", unchanged
+    yield "the same context, unchanged", unchanged
     yield "a context of 20 files, 200 MB", anew(few)
 
 
@@ -158,7 +159,7 @@ def dockerd(directory: Path) -> Iterator[str]:
         subprocess.run(("ip", "netns", "delete", NAMESPACE), check=False)
 
 
-def main(rounds: int) -> None:
+def main(rounds: int, word: str = "") -> None:
     work = Path(tempfile.mkdtemp(prefix="ishmael-bench-"))
     (work / "dockerd").mkdir()
     archive = work / "busybox.tar"
@@ -170,7 +171,7 @@ def main(rounds: int) -> None:
                 Peer("dockerd", host, work / "dockerd" / "config", NAMESPACE),
             ]
             peers[1].docker("load", "-i", str(archive))
-            for what, one in measures(work):
+            for what, one in (each for each in measures(work, word) if word in each[0]):
                 costs: dict[str, list[Cost]] = {peer.name: [] for peer in peers}
                 for number in range(rounds + 1):  # the first round is not counted
                     for peer in peers if number % 2 else reversed(peers):
@@ -185,4 +186,4 @@ def main(rounds: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 3)
+    main(int(sys.argv[1]) if len(sys.argv) > 1 else 3, *sys.argv[2:3])

@@ -18,6 +18,7 @@ from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, archive,
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
+from tests.support.images import digest
 
 
 @pytest.fixture(params=[pytest.param("native", marks=pytest.mark.root), "simulated"])
@@ -77,3 +78,14 @@ async def test_equal_parts_are_equal_layers(trees: BuildTrees) -> None:
     layer = await trees.store(BASE, first, None)
     assert layer == await trees.store(STEP, second, None)
     assert (await trees.store(STEP, second, layer.chain_id)).chain_id != layer.chain_id
+
+
+async def test_files_are_described_and_trees_subtracted(trees: BuildTrees) -> None:
+    await trees.write(BASE, {"same": b"1"})
+    await trees.write(CONTEXT, {"same": b"1", "new": b"22"})
+    await trees.subtract(STEP, (BASE,), (CONTEXT,))
+    assert await trees.checksums((STEP,)) == {"new": digest(b"22")}
+    assert [one.path for one in await trees.entries((CONTEXT,), "/", inside=True, pattern="s*")] == ["same"]
+    assert [one.size for one in await trees.entries((CONTEXT,), "/new", inside=False)] == [2]
+    with pytest.raises(PortError, match="no such file"):
+        await trees.entries((STEP,), "/same", inside=False)

@@ -16,6 +16,9 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.build.graph import Graph, Range, SourceFile
 from engine.build.operations import Platform, Source
 
+DOCKERFILE, DOCKERFILE_VERSION = "dockerfile.v0", "1.26.0"
+"""The frontend's name in requests, and the version of `docker/dockerfile` whose language it reads."""
+
 
 class Value(msgspec.Struct, frozen=True, kw_only=True):
     """The base class of the values below."""

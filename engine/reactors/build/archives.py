@@ -12,7 +12,7 @@ import trio
 
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values.ids import ImageID
-from engine.build.dockerfile.interface import BuiltImage, Outcome, Request
+from engine.build.dockerfile.interface import DOCKERFILE, BuiltImage, Outcome, Request
 from engine.build.messages import Exporter
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
@@ -20,7 +20,7 @@ from engine.planning.build_requests import ArchiveBuild
 from engine.reactors.build.cache_transfers import CacheTransfers
 from engine.reactors.build.exporters import Product
 from engine.reactors.build.results import Build, Settings
-from engine.reactors.build.service import DOCKERFILE, Builds
+from engine.reactors.build.service import Builds
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.steps import HOST_NETWORK, StepFailed
 from engine.reactors.build.transcript import instructions, transcript
@@ -85,7 +85,7 @@ async def _solve(builds: Builds, build: Build, image: BuiltImage, wish: ArchiveB
 
     async def solve() -> None:
         try:
-            results.append(await builds.solver.solve(build, image.graph))
+            results.append(await builds.solver.solve(build, image.graph, builds.exporters.ahead(build)))
         except Exception as failure:
             failures.append(failure)  # raised outside, because a nursery would wrap it in a group
         finally:

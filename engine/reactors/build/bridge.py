@@ -17,6 +17,7 @@ from engine.aggregates.values.ids import Digest
 from engine.build import messages as m
 from engine.build.dockerfile.frontend import is_own
 from engine.build.dockerfile.interface import (
+    DOCKERFILE,
     BuiltImage,
     ExternalFrontend,
     ImageQuery,
@@ -41,7 +42,7 @@ from engine.reactors.build.gateway import run_frontend
 from engine.reactors.build.progress import Warned
 from engine.reactors.build.requests import read_graph, read_request
 from engine.reactors.build.results import Build, Once, together
-from engine.reactors.build.service import DOCKERFILE, Builds
+from engine.reactors.build.service import Builds
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.sources import IMAGE, LAYOUT, layout_of
 from engine.reactors.build.statuses import status_of_failure

@@ -78,15 +78,17 @@ class CacheTransfers:
                         await self._load(place)
 
     async def _load(self, place: Exporter) -> None:
-        """An image that is here and has a cache spares the registry, as in dockerd."""
+        """An image that is here and has a cache spares the registry, as in dockerd. The classic builder, which has no
+        session, never asks it."""
         store = await self._store(place)
-        image = self._builds.find_image(place.attributes["ref"]) if place.type == "registry" else None
-        if image is not None and image.config is not None:
+        has_cache = False
+        for image in self._builds.images_named(place.attributes["ref"]) if place.type == "registry" else ():
             await self._build.hold.add(image.blobs)
-            config = parse_cache(await self._content.blobs.read(image.config.digest))
+            config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
             self._learn(store, config, [layer.blob for layer in image.layers])
-            if config.steps or not self._build.session:
-                return
+            has_cache = has_cache or bool(config.steps) or not self._build.session
+        if has_cache:
+            return
         for manifest in await _manifests(store):
             self._learn(store, parse_cache(await read_document(store, manifest.config.digest)), manifest.layers)
 

@@ -14,9 +14,11 @@ from functools import partial
 
 import trio
 
-from engine.aggregates.decider import Cause
+from engine.aggregates.decider import Cause, Rejected
 from engine.build import messages as m
+from engine.build.dockerfile.interface import DOCKERFILE
 from engine.build.wire import decode, encode
+from engine.errors import PortError
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone, Serve
 from engine.http2.grpc import Call, Status
@@ -27,11 +29,13 @@ from engine.reactors.build.jobs import Job
 from engine.reactors.build.progress import Progress
 from engine.reactors.build.requests import read_request
 from engine.reactors.build.results import Settings
-from engine.reactors.build.service import DOCKERFILE, VERSION, Builds
+from engine.reactors.build.service import VERSION, Builds
 from engine.reactors.build.statuses import status_response
 from engine.reactors.build.steps import entitlements_of
 from engine.reactors.build.stores import CONTENT
 
+STATUS_PAUSE_S = 0.1
+"""Clients draw no more often."""
 BEGIN_S = 20.0
 """How long a call waits for the `Solve` of its build."""
 
@@ -91,9 +95,11 @@ class Control:
         ref = call.metadata.get("buildkit-controlapi-buildid", "")
         await self._until_begun(ref)
         if ref not in self._bridges:
-            # Clients show the first error that they get, which is to be that of `Solve`. They cancel this call then.
-            await trio.sleep(BEGIN_S)
-            raise Status(grpc.NOT_FOUND, f"no such job {ref}")
+            # Clients show the first error that they get, so it is that of `Solve`.
+            failure = self._builds.history.details[ref].failure or m.Failure(
+                code=grpc.NOT_FOUND, message=f"no such job {ref}"
+            )
+            raise Status(failure.code, failure.message)
         return await self._bridges[ref].answer(call)
 
     # -- Control -------------------------------------------------------------------------------------------------------
@@ -121,12 +127,15 @@ class Control:
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
         progress = self._progress[request.ref] = Progress()
-        details = Details(progress=progress, response={}, provenances={})
+        details = Details(progress=progress)
         try:
             job = Job(self._builds, request)
             response = await self._run(job, request, progress, cause)
             details = Details(progress=progress, response=response, provenances=job.provenances)
             return encode(m.SolveResponse(exporter_response=response))
+        except (Rejected, PortError) as error:
+            details = Details(progress=progress, failure=m.Failure(code=status_of(error).code, message=error.message))
+            raise
         finally:
             self._progress.pop(request.ref).end()
             self._bridges.pop(request.ref, None)
@@ -161,7 +170,7 @@ class Control:
             raise Status(grpc.NOT_FOUND, f"the output of build {ref} is not kept; `replay why-rebuilt` shows its steps")
         call.begin()
         await self._until_begun(ref)
-        async for batch in (self._progress.get(ref) or history.details[ref].progress).follow():
+        async for batch in (self._progress.get(ref) or history.details[ref].progress).follow(STATUS_PAUSE_S):
             await call.send(encode(status_response(batch)))
 
     async def _disk_usage(self, call: Call) -> bytes:

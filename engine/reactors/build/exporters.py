@@ -6,9 +6,11 @@ are one transaction. image_outputs.py adds manifests and indexes.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.build import ReportBuildFinished, Step
@@ -76,8 +78,35 @@ class Exporters:
     async def pack(self, build: Build, parts: Iterable[Part], latest_s: int | None = None) -> dict[Part, ImportedLayer]:
         """Write the blobs of those parts that steps wrote."""
         own = [part for part in dict.fromkeys(parts) if not is_layer(part)]
-        blobs = await together(lambda part: self._trees.pack(part, build.hold.add, latest_s), own)
-        return dict(zip(own, blobs, strict=True))
+        new = [(part, latest_s) for part in own if (part, latest_s) not in build.packed]
+        blobs = await together(lambda one: self._trees.pack(one[0], build.hold.add, latest_s), new)
+        build.packed.update(zip(new, blobs, strict=True))
+        return {part: build.packed[part, latest_s] for part in own}
+
+    def ahead(self, build: Build) -> Callable[[Tree], Awaitable[None]]:
+        """Return the solver's `on_layer` for one image: it packs the top of a tree, and stores it if the layer below is
+        known. The export reports errors, because it meets them again."""
+        chains: dict[Tree, ChainID | None] = {(): None}
+        in_order = trio.StrictFIFOLock()
+
+        async def prepare(tree: Tree) -> None:
+            below = tree[:-1]
+            with suppress(PortError):
+                async with in_order:
+                    if below and all(map(is_layer, below)):
+                        chains[below] = ChainID(below[-1])
+                    for part, blob in (await self.pack(build, tree[-1:])).items():
+                        if below in chains:
+                            chains[tree] = (await self._stored(build, part, blob, chains[below])).chain_id
+
+        return prepare
+
+    async def _stored(self, build: Build, part: Part, packed: ImportedLayer, parent: ChainID | None) -> ImageLayer:
+        own = chain_id(parent, packed.diff_id)
+        await build.hold.add(layers=(own,))
+        stored = await self._trees.store(part, packed, parent)
+        build.layers[own] = ImageLayer(diff_id=packed.diff_id, chain_id=own, blob=packed.blob, size=stored.size)
+        return build.layers[own]
 
     async def packed(self, build: Build, product: Product) -> Packed:
         """Write the blobs of a product's image."""
@@ -105,9 +134,7 @@ class Exporters:
             elif is_layer(part) or packed.product.latest_s is not None:
                 layers.append(await self._content.unpack(one.blob, one.diff_id, parent, build.hold))
             else:
-                await build.hold.add(layers=(own,))
-                stored = await self._trees.store(part, one, parent)
-                layers.append(ImageLayer(diff_id=one.diff_id, chain_id=own, blob=one.blob, size=stored.size))
+                layers.append(await self._stored(build, part, one, parent))
         now = self._context.clock.now_ns()
         return add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build", manifest=None)
 

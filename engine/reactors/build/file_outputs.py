@@ -39,7 +39,7 @@ async def _arranged(builds: Builds, build: Build, output: Output, built: Built) 
     for number, product in enumerate(built.products):
         platform = product.image.id.replace("/", "_")
         folder = f"/{platform}/" if is_split else "/"
-        epoch_s = product.image.epoch_s if output.epoch_s is None else output.epoch_s
+        epoch_s = output.epoch(product.image.epoch_s)
         attestations = [one for one in built.attestations[number] if not one.is_default]
         if not (is_split or is_mixed or attestations) and epoch_s is None:
             return product.tree

@@ -34,8 +34,9 @@ class Details(msgspec.Struct, frozen=True, kw_only=True):
     """Of a build that has ended. response: of its exporters. provenances: SLSA 0.2, by platform or ""."""
 
     progress: Progress
-    response: Mapping[str, str]
-    provenances: Mapping[str, bytes]
+    response: Mapping[str, str] = {}
+    provenances: Mapping[str, bytes] = {}
+    failure: m.Failure | None = None
 
 
 class History:

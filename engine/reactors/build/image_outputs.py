@@ -85,7 +85,7 @@ class ImageOutput:
         return response | ({CONFIG_DIGEST: images[0].config.digest} if len(images) == 1 else {})
 
     def _timed(self, product: Product) -> Product:
-        epoch_s = product.image.epoch_s if self._output.epoch_s is None else self._output.epoch_s
+        epoch_s = self._output.epoch(product.image.epoch_s)
         latest_s = epoch_s if self._output.rewrite_times else None
         return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s)
 

@@ -17,7 +17,7 @@ from engine.build import messages as m
 from engine.build.dockerfile.interface import BuiltImage
 from engine.build.frontend_results import images_of, texts_of
 from engine.build.manifests import Attestation
-from engine.build.outputs import FILES, annotations_of, attestations_of, cache_output_of, invalid, output_of
+from engine.build.outputs import FILES, STORED, annotations_of, attestations_of, cache_output_of, invalid, output_of
 from engine.build.programs import SPDX
 from engine.build.provenance import Invocation, Parameters, parameters_of, provenance
 from engine.reactors.build.bridge import BUNDLE, Bridge
@@ -51,6 +51,10 @@ class Job:
         exporters = request.exporters
         if not exporters and request.exporter:
             exporters = (m.Exporter(type=request.exporter, attributes=request.exporter_attributes),)
+        if (epoch := request.frontend_attributes.get("build-arg:SOURCE_DATE_EPOCH", "")).isdecimal():
+            exporters = tuple(
+                replace(one, attributes={"source-date-epoch": epoch, **one.attributes}) for one in exporters
+            )
         self._outputs = [output_of(exporter, number) for number, exporter in enumerate(exporters)]
         self._cache = request.cache or m.CacheOptions()
         self._cache_outputs = [cache_output_of(one) for one in self._cache.exports]
@@ -91,7 +95,11 @@ class Job:
 
     async def _product(self, build: Build, image: BuiltImage) -> Product:
         is_cache = any(one.place.type == INLINE for one in self._cache_outputs)
-        return Product(image=image, tree=await self._builds.solver.solve(build, image.graph), is_cache=is_cache)
+        is_stored = any(one.kind in STORED and not one.rewrite_times for one in self._outputs)
+        tree = await self._builds.solver.solve(
+            build, image.graph, self._builds.exporters.ahead(build) if is_stored else None
+        )
+        return Product(image=image, tree=tree, is_cache=is_cache)
 
     async def _attestations(
         self, build: Build, bridge: Bridge, result: m.Result, image: BuiltImage, images: Sequence[BuiltImage]

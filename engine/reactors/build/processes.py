@@ -283,8 +283,11 @@ class StepProcesses:
         try:
             try:
                 await runtime.start(launch)
-            except PortError:
+            except PortError as error:
                 has_started = False
+                if "exec format error" in error.message:
+                    hint = "a program for another platform needs an emulator on the host (qemu-user-static)"
+                    raise PortError("build", f"{error.message}: {hint}") from error
                 raise
             await self._waiting[step_id].wait()
             with trio.move_on_after(DRAIN_S):

@@ -78,7 +78,7 @@ class Progress:
         self._items: list[Item] = []
         self._written: dict[Digest, int] = {}
         self._more = trio.Event()
-        self.ended = False
+        self._ended = trio.Event()
         self.size = 0
         """Bytes of memory, roughly."""
 
@@ -100,18 +100,21 @@ class Progress:
         self._wake()
 
     def end(self) -> None:
-        self.ended = True
+        self._ended.set()
         self._wake()
 
-    async def follow(self) -> AsyncIterator[tuple[Item, ...]]:
-        """Yield everything from the beginning, in batches, until the end."""
+    async def follow(self, pause_s: float = 0) -> AsyncIterator[tuple[Item, ...]]:
+        """Yield everything from the beginning, in batches, until the end. pause_s: between batches."""
         position = 0
         while True:
             batch, more = tuple(self._items[position : position + BATCH_MAX]), self._more
             position += len(batch)
             if batch:
                 yield batch
-            elif self.ended:
+                if len(batch) < BATCH_MAX:
+                    with trio.move_on_after(pause_s):
+                        await self._ended.wait()
+            elif self._ended.is_set():
                 return
             else:
                 await more.wait()

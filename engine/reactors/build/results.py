@@ -24,6 +24,7 @@ from engine.build.operations import Platform
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
+from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
 from engine.reactors.build.progress import Output, Progress, Transferred, VertexShown
 from engine.reactors.images.holds import Hold
@@ -182,7 +183,10 @@ class Build:
         self.hold = hold
         """Protects the blobs and layers that it uses or makes. Those of no image are discarded after it."""
         self.layers: dict[ChainID, ImageLayer] = {}
-        """Of its sources."""
+        """Of its sources, and those that it has stored."""
+        self.packed: dict[tuple[str, int | None], ImportedLayer] = {}
+        """The held blobs of parts, by part and the limit of its times."""
+        self.ran: set[Digest] = set()
         self.pins: dict[Digest, Pin] = {}
         self.solved: dict[Digest, Solved] = {}
         self.images: list[ImageID] = []

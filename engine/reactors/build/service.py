@@ -17,6 +17,7 @@ from engine.aggregates.build import BeginBuild, ReportBuildFailed, ReportBuildFi
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image import ImageState
 from engine.build import messages as m
+from engine.build.dockerfile.interface import DOCKERFILE_VERSION
 from engine.build.operations import Platform as WirePlatform
 from engine.build.redaction import without_arguments, without_values
 from engine.errors import PortError
@@ -44,9 +45,8 @@ if TYPE_CHECKING:
     from engine.reactors.build.control import Control
     from engine.reactors.build.session_builds import SessionBuilds
 
-DOCKERFILE = "dockerfile.v0"
 _LABEL = "org.mobyproject.buildkit.worker."
-VERSION = m.Version(package="ishmael", version="v0.13.0")
+VERSION = m.Version(package="ishmael", version="v0.13.0", dockerfile=DOCKERFILE_VERSION)
 """The version of BuildKit whose protocol is implemented."""
 
 
@@ -177,6 +177,11 @@ class Builds:
 
     def find_image(self, name: str) -> ImageState | None:
         return self._context.views.images.lookup(name)
+
+    def images_named(self, name: str) -> Sequence[ImageState]:
+        """Return the images of all platforms that a name stands for."""
+        images, image = self._context.views.images, self.find_image(name)
+        return () if image is None else images.of_index(images.index_of(image, name)) or (image,)
 
     @asynccontextmanager
     async def begun(

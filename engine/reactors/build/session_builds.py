@@ -14,6 +14,7 @@ import trio
 
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.build import messages as m
+from engine.build.dockerfile.interface import DOCKERFILE
 from engine.build.wire import encode
 from engine.errors import PortError
 from engine.http2.grpc import Status
@@ -22,7 +23,7 @@ from engine.reactors.build.bridge import Bridge
 from engine.reactors.build.image_outputs import DIGEST
 from engine.reactors.build.jobs import Job
 from engine.reactors.build.results import Build, Settings
-from engine.reactors.build.service import DOCKERFILE, Builds
+from engine.reactors.build.service import Builds
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.statuses import status_response
 from engine.reactors.build.steps import HOST_NETWORK, entitlements_of

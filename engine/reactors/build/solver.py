@@ -15,7 +15,7 @@ Does not know: how an operation is executed (steps.py), the sources of files (so
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -146,8 +146,11 @@ class Solver:
         self.writing: set[str] = set()
         """Parts that steps are writing."""
 
-    async def solve(self, build: Build, graph: Graph) -> Tree:
-        """Return the graph's result. Raises Failed."""
+    async def solve(
+        self, build: Build, graph: Graph, on_layer: Callable[[Tree], Awaitable[None]] | None = None
+    ) -> Tree:
+        """Return the graph's result. on_layer: gets each new tree on which the result will lie, while the next steps
+        run. Raises Failed."""
         if graph.result is None:
             return ()
         if len(build.vertices) > VERTICES_MAX:
@@ -158,8 +161,15 @@ class Solver:
         mine = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
         # Before any task runs, because they look for their inputs there
         outcomes = {digest: build.vertices.setdefault(digest, Once()) for digest in graph.vertices}
+        below_result = _below_result(graph) if on_layer else {}
+
+        async def solve_one(vertex: Vertex) -> None:
+            await self._solve_vertex(build, graph, outcomes, vertex)
+            if on_layer and vertex.digest in below_result and vertex.digest in build.ran:
+                await on_layer(await (await outcomes[vertex.digest].get()).tree(below_result[vertex.digest]))
+
         try:
-            await together(partial(self._solve_vertex, build, graph, outcomes), mine)
+            await together(solve_one, mine)
             return await (await outcomes[Digest(graph.result.digest)].get()).tree(graph.result.index)
         finally:
             with trio.CancelScope(shield=True):
@@ -299,6 +309,7 @@ class Solver:
             entitlements=build.settings.entitlements,
             resources=metadata.resources if metadata is not None else None,
         )
+        build.ran.add(visit.vertex.digest)
         build.progress.show(replace(visit.shown, missed=True))
         return _noted(visit, solved, await self._join_run(build, visit.vertex, solved.step, task))
 
@@ -396,6 +407,17 @@ class Solver:
         """Report the end, and release what the step's process held."""
         given_back = self._processes.gives_back(step_id, network)
         await self._context.application.execute(report, *given_back, cause=build.cause)
+
+
+def _below_result(graph: Graph) -> dict[str, int]:
+    """Return the outputs on top of which the result is written, by their vertices."""
+    found, output = {}, graph.result
+    while output is not None:
+        vertex = graph.vertices[Digest(output.digest)]
+        found[output.digest] = output.index
+        base = dict(enumerate(bases(vertex))).get(output.index, NONE)
+        output = None if base == NONE else vertex.inputs[base]
+    return found
 
 
 def _words(error: BaseException) -> str:

@@ -22,8 +22,9 @@ _MISSING = (Fault.NOT_IMPLEMENTED,)
 
 def status_response(batch: Sequence[Item]) -> m.StatusResponse:
     """Return the changes in one message."""
+    latest = {(item.digest, item.started_at): item for item in batch if isinstance(item, VertexShown)}
     return m.StatusResponse(
-        vertexes=tuple(_vertex(item) for item in batch if isinstance(item, VertexShown)),
+        vertexes=tuple(map(_vertex, latest.values())),
         statuses=tuple(_transfer(item) for item in batch if isinstance(item, Transferred)),
         logs=tuple(_output(item) for item in batch if isinstance(item, Output)),
         warnings=tuple(_warning(item) for item in batch if isinstance(item, Warned)),

@@ -119,3 +119,19 @@ async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tm
             except PortError:
                 assert not await trees.has((part,))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["data"]
+
+
+async def test_a_second_name_may_come_before_the_contents(trees: LinuxBuildTrees) -> None:
+    await trees.synchronize(PART, None, Sender(context(entry("a"), entry("b", link="a"))))
+    assert await trees.read((PART,), ["b"]) == {"b": b"text"}
+
+
+async def test_only_the_same_list_is_an_unchanged_context(trees: LinuxBuildTrees) -> None:
+    """BLD-07: however it is cut into pieces."""
+    first, second = entry("a", size=4), entry("b", size=4)
+    await trees.synchronize(PART, None, Sender(context(first, second, files=2)))
+    for entries in ((first, second), (first,)):
+        pieces = [bytes([byte]) for byte in b"".join(context(*entries, files=0))]
+        received = await trees.synchronize(NEXT, PART, Sender(pieces))
+        assert received.is_new == (second not in entries)
+    assert await trees.read((NEXT,), ["a", "b"]) == {"a": b"text"}

@@ -36,6 +36,7 @@ from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.incoming import exchange, feed, save
+from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id
 from engine.drivers.linux.storage.measuring import as_data, tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
@@ -57,13 +58,21 @@ class LinuxBuildTrees:
     """See engine/drivers/ports/build_trees.py."""
 
     def __init__(
-        self, places: Places, layers: LinuxLayerStore, workers: Workers, limiter: trio.CapacityLimiter, *, whole: bool
+        self,
+        places: Places,
+        layers: LinuxLayerStore,
+        workers: Workers,
+        limiter: trio.CapacityLimiter,
+        spreading: Spreading,
+        *,
+        whole: bool,
     ) -> None:
         """whole: layers are stored as complete trees (vfs), which cannot be used in an overlay."""
         self._places = places
         self._layers = layers
         self._workers = workers
         self._limiter = limiter
+        self._spreading = spreading
         self._whole = whole
         self._tasks = trio.CapacityLimiter(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
@@ -200,9 +209,8 @@ class LinuxBuildTrees:
         if before and not os.path.isdir(before):
             before = ""
         async with self._making(part, ()) as directory:
-            fields = {"directory": f"{directory}/diff", "previous": before}
+            fields = {"directory": f"{directory}/diff", "previous": before, "listing": _RECEIVED}
             outcome = await exchange(self._workers, "receive_files", fields, peer, progress)
-            await trio.Path(f"{directory}/{_RECEIVED}").touch()
         if outcome["unchanged"]:
             await self.discard(part)
         return Received(
@@ -213,24 +221,23 @@ class LinuxBuildTrees:
         )
 
     async def send(self, tree: Tree, peer: Peer) -> None:
-        with self._place("send") as place:
-            await exchange(self._workers, "send_files", {"place": place, "lowers": self.directories(tree)}, peer)
+        await exchange(self._workers, "send_files", {"place": self._place(), "lowers": self.directories(tree)}, peer)
 
     async def archive(self, tree: Tree) -> AsyncGenerator[bytes, None]:
-        with self._place("archive") as place:
-            fields = {"place": place, "lowers": self.directories(tree)}
-            async with self._workers.start(
-                "archive_tree", fields, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
-            ) as worker:
-                output = worker.process.stdout
-                assert output is not None, "it was asked for"
-                while chunk := await output.receive_some(1 << 20):
-                    yield bytes(chunk)
-                await worker.outcome()
+        fields = {"place": self._place(), "lowers": self.directories(tree)}
+        async with self._workers.start(
+            "archive_tree", fields, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+        ) as worker:
+            output = worker.process.stdout
+            assert output is not None, "it was asked for"
+            while chunk := await output.receive_some(1 << 20):
+                yield bytes(chunk)
+            await worker.outcome()
 
     async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
         async with self._making(part, ()) as directory:
             with as_port_error("save file"):
+                _write_note(f"{directory}/{_RECEIVED}", b"")
                 return await save(f"{directory}/diff", file, chunks)
 
     @contextlib.asynccontextmanager
@@ -298,13 +305,13 @@ class LinuxBuildTrees:
         async with self._making(part, ()) as directory:
             await self._run("link_tree", {"source": self.directories((layer,))[0], "target": f"{directory}/diff"})
             with as_port_error("restore step"):
-                await trio.Path(f"{directory}/{_LAYER}").write_bytes(msgspec.json.encode(imported))
+                _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
         """The blob is recorded beside the part."""
         noted = f"{self._places.built(part)}/{_LAYER}" + ("" if latest_s is None else f".{latest_s}")
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-            known = msgspec.json.decode(await trio.Path(noted).read_bytes(), type=ImportedLayer)
+            known = msgspec.json.decode(_read_note(noted), type=ImportedLayer)
             await claim([known.blob.digest])
             if os.path.exists(self._places.blob(known.blob.digest)):
                 return known
@@ -327,7 +334,7 @@ class LinuxBuildTrees:
         blob = Descriptor(media_type=LAYER_TAR, digest=digest, size=found["size"])
         imported = ImportedLayer(diff_id=DiffID(digest), blob=blob)
         with as_port_error("store layer"):
-            await trio.Path(noted).write_bytes(msgspec.json.encode(imported))
+            _write_note(noted, msgspec.json.encode(imported))
         return imported
 
     async def has(self, tree: Tree) -> bool:
@@ -363,7 +370,7 @@ class LinuxBuildTrees:
         of the upper directory."""
         directory = self._places.built(part)
         os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
-        os.mkdir(directory, DIRECTORY_MODE)
+        self._spreading.make(directory, DIRECTORY_MODE)
         os.mkdir(f"{directory}/work", 0o700)
         os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
         found = os.stat(lowers[0]) if lowers else None
@@ -406,23 +413,20 @@ class LinuxBuildTrees:
         """Run a task in a worker that stays for the next one. Large fields are passed through a file in memory. small:
         fields that tasks of other modules take as arguments."""
         async with self._tasks:
-            with self._place(task) as place:
-                data = as_data(given)
-                try:
-                    return await self._workers.run_next(task, {"place": place, **(small or {})}, data=data)
-                finally:
-                    os.close(data)
+            data = as_data(given)
+            try:
+                return await self._workers.run_next(task, {"place": self._place(), **(small or {})}, data=data)
+            finally:
+                os.close(data)
 
-    @contextlib.contextmanager
-    def _place(self, what: str) -> Iterator[str]:
-        """Yield an empty directory for the mounts of one task."""
-        with as_port_error(what):
-            place = self._places.new_temporary("stage")
-            os.mkdir(place, 0o700)
-        try:
-            yield place
-        finally:
-            self._places.discard(place)
+    def _place(self) -> str:
+        """Return an empty directory for mounts. All workers use the same one, each in its own mount namespace."""
+        place = f"{self._places.builds}/mounts"
+        if not os.path.isdir(place):
+            with as_port_error("build"):
+                os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
+                os.mkdir(place, 0o700)
+        return place
 
 
 def _described(action: FileAction) -> dict[str, Any]:
@@ -443,6 +447,17 @@ def _write_files(directory: str, files: Mapping[str, bytes], mode: int, mtime_ns
             file.write(body)
             os.fchmod(file.fileno(), mode)
         os.utime(path, ns=(mtime_ns, mtime_ns))
+
+
+def _read_note(path: str) -> bytes:
+    """Notes have a few bytes and are not synced, so a thread would take longer than the call."""
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _write_note(path: str, body: bytes) -> None:
+    with open(path, "wb") as file:
+        file.write(body)
 
 
 def _names(path: str) -> list[str]:

@@ -85,6 +85,7 @@ async def exchange(
 
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)  # as far as the host allows
     outcome: Any = None
     trouble: PortError | None = None
     with theirs:

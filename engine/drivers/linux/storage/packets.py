@@ -7,8 +7,9 @@ types/wire.proto, stat.proto. Standard library only, because workers import it.
 
 from __future__ import annotations
 
+import functools
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 
 STAT, REQUEST, DATA, END, ERROR = range(5)
 HEAD_BYTES = 5
@@ -40,21 +41,23 @@ class Entry:
 
 
 class Packet:
-    __slots__ = ("data", "entry", "kind", "number")
+    __slots__ = ("data", "entry", "kind", "message", "number")
 
     def __init__(self) -> None:
         self.kind, self.number, self.data = 0, 0, b""
         self.entry: Entry | None = None
+        self.message = b""
+        """As it was received, with its head."""
 
 
 class PacketError(ValueError):
     """The data is not a valid packet."""
 
 
-def packets(read: Callable[[int], bytes]) -> Iterator[Packet]:
+def packets(chunks: Iterable[bytes]) -> Iterator[Packet]:
     """Yield the packets of a stream of gRPC messages until its end. Raises PacketError."""
     buffer = b""
-    while data := read(1 << 18):
+    for data in chunks:
         buffer = buffer + data if buffer else data
         position = 0
         while len(buffer) - position >= HEAD_BYTES:
@@ -64,7 +67,7 @@ def packets(read: Callable[[int], bytes]) -> Iterator[Packet]:
             end = position + HEAD_BYTES + size
             if end > len(buffer):
                 break
-            yield _packet(buffer[position + HEAD_BYTES : end])
+            yield _packet(buffer[position:end])
             position = end
         buffer = buffer[position:]
 
@@ -101,6 +104,7 @@ def go_mode(mode: int) -> int:
     return found | mode & 0o777 | sum(go for go, unix in _SPECIAL if mode & unix)
 
 
+@functools.lru_cache(256)
 def unix_mode(go: int) -> int:
     kind = next((unix for bits, unix in _KINDS if go & bits == bits), stat.S_IFREG)
     return kind | go & 0o777 | sum(unix for bits, unix in _SPECIAL if go & bits)
@@ -123,9 +127,10 @@ def _bytes(field: int, value: bytes) -> bytes:
     return varint(field << 3 | 2) + varint(len(value)) + value
 
 
-def _packet(body: bytes) -> Packet:
+def _packet(message: bytes) -> Packet:
     packet = Packet()
-    for field, value in _fields(body):
+    packet.message = message
+    for field, value in _fields(message, HEAD_BYTES):
         if field == 1:
             packet.kind = _int(value)
         elif field == 2:
@@ -165,9 +170,9 @@ def _entry(body: bytes) -> Entry:
     return entry
 
 
-def _fields(body: bytes) -> Iterator[tuple[int, int | bytes]]:
+def _fields(body: bytes, position: int = 0) -> Iterator[tuple[int, int | bytes]]:
     """Yield (number, value) of protobuf fields; a value is an int or bytes."""
-    position, end = 0, len(body)
+    end = len(body)
     try:
         while position < end:
             tag = body[position]

@@ -51,7 +51,9 @@ class LinuxStorage:
         self.files = LinuxFiles(self.places, self.workers, id_map)
         roots = VfsRootFilesystems if driver == VFS else LinuxRootFilesystems
         self.rootfs: RootFilesystems = roots(self.places, self.layers, self.workers, limiter)
-        self.build_trees = LinuxBuildTrees(self.places, self.layers, self.workers, limiter, whole=driver == VFS)
+        self.build_trees = LinuxBuildTrees(
+            self.places, self.layers, self.workers, limiter, self._spreading, whole=driver == VFS
+        )
 
     async def sweep(self) -> None:
         """Run until cancelled: empty the trash and make new layers durable. First deletes what an earlier run left

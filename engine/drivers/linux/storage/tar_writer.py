@@ -150,8 +150,7 @@ class TreeWriter:
         self.flush()
 
     def flush(self) -> None:
-        data = memoryview(bytes(self._waiting))
-        self._waiting.clear()
+        data, self._waiting = memoryview(self._waiting), bytearray()
         while data:
             data = data[os.write(self._fd, data) :]
 
@@ -209,7 +208,7 @@ def _block(
     head = b"%s%07o\0%07o\0%07o\0%011o\0%011o\0" % (name[:100].ljust(100, b"\0"), mode, uid, gid, size, mtime_s)
     numbers = b"%07o\0%07o\0" % device if kind in (b"3", b"4") else bytes(16)
     tail = b"%s%sustar\x0000%s%s%s" % (kind, link[:100].ljust(100, b"\0"), bytes(64), numbers, bytes(167))
-    checksum = sum(head) + sum(tail) + 8 * 32
+    checksum = sum(head.translate(None, b"\0")) + sum(tail.translate(None, b"\0")) + 8 * 32
     return head + b"%06o\0 " % checksum + tail
 
 

@@ -115,7 +115,9 @@ class Copier:
         above, name = split(found_at)
         fd, into_fd = source.directory(above), self._target.directory(parent)
         try:
-            self._file(fd, name, into_fd, base, place, found)
+            self._make_room(into_fd, base, place)
+            if not self._link_later(_path_of(fd), name, place, found):
+                self._file(fd, name, into_fd, base, place, found)
         finally:
             os.close(fd)
             os.close(into_fd)
@@ -170,7 +172,11 @@ class Copier:
             finally:
                 child.close()
         elif selected:
-            self._file(directory.source, name, self._make(directory), name, place, found)
+            target = self._make(directory)
+            if not directory.is_new:
+                self._make_room(target, name, place)
+            if not self._link_later(directory.path, name, place, found):
+                self._file(directory.source, name, target, name, place, found)
 
     def _make(self, directory: _Directory) -> int:
         """Create a directory after its parents. A directory that is not selected itself is created only when something
@@ -204,14 +210,18 @@ class Copier:
         os.mkdir(base, 0o700, dir_fd=parent)
         return True
 
+    def _link_later(self, directory: str, name: bytes, place: bytes, found: os.stat_result) -> bool:
+        """List a file as a hard link, if it can be one. directory: of the source, on the host."""
+        inode = (found.st_dev, found.st_ino)
+        if not (self._linked and directory and stat.S_ISREG(found.st_mode)) or inode in self._copied:
+            return False
+        self._copied[inode] = b""  # Linked only once: two names in one layer would be the same file.
+        self._links[place] = f"{directory}/{os.fsdecode(name)}"
+        return True
+
     def _file(self, source: int, name: bytes, target: int, base: bytes, place: bytes, found: os.stat_result) -> None:
         """Copy anything except a directory. place: the path in the target."""
-        self._make_room(target, base, place)
         inode = (found.st_dev, found.st_ino)
-        if self._linked and stat.S_ISREG(found.st_mode) and inode not in self._copied:
-            self._copied[inode] = b""  # Linked only once: two names in one layer would be the same file.
-            self._links[place] = f"{os.readlink(f'/proc/self/fd/{source}')}/{os.fsdecode(name)}"
-            return
         there, first = _at(target, base), self._copied.get(inode) if found.st_nlink > 1 else None
         if first:
             self._target.link(first, target, base)
@@ -245,12 +255,13 @@ class _Directory:
     """A directory that is being copied. source, target: fds; target is -1 until it is created. above: None for the
     first one."""
 
-    __slots__ = ("above", "found", "is_new", "place", "source", "target")
+    __slots__ = ("above", "found", "is_new", "path", "place", "source", "target")
 
     def __init__(self, above: _Directory | None, place: bytes, source: int, found: os.stat_result) -> None:
         self.above = above
         self.place = place
         self.source = source
+        self.path = _path_of(source)
         self.found = found
         self.target = -1
         self.is_new = False
@@ -259,6 +270,14 @@ class _Directory:
         os.close(self.source)
         if self.target >= 0:
             os.close(self.target)
+
+
+def _path_of(directory: int) -> str:
+    """Return "" for a directory that is too deep for a path."""
+    try:
+        return os.readlink(f"/proc/self/fd/{directory}")
+    except OSError:
+        return ""
 
 
 def _at(directory: int, name: bytes) -> str:

@@ -119,14 +119,19 @@ def link_tree(fields: dict[str, Any]) -> int:
 
 def _link_directory(source: str, target: str) -> int:
     size = 0
-    for entry in os.scandir(source):
-        there, found = f"{target}/{entry.name}", entry.stat(follow_symlinks=False)
-        if stat.S_ISDIR(found.st_mode):
-            os.mkdir(there, 0o700)
-            size += _link_directory(entry.path, there)
+    folders = []
+    origin, into = (os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) for path in (source, target))
+    for entry in os.scandir(origin):
+        if entry.is_dir(follow_symlinks=False):
+            folders.append(entry.name)
         else:
-            _link(entry.path, there)
-            size += found.st_size if stat.S_ISREG(found.st_mode) else 0
+            _link(f"{source}/{entry.name}", into, entry.name)
+            size += entry.stat().st_size if entry.is_file(follow_symlinks=False) else 0
+    os.close(origin)
+    os.close(into)
+    for name in folders:
+        os.mkdir(f"{target}/{name}", 0o700)
+        size += _link_directory(f"{source}/{name}", f"{target}/{name}")
     found = os.stat(source)
     os.chown(target, found.st_uid, found.st_gid)
     os.chmod(target, stat.S_IMODE(found.st_mode))
@@ -257,19 +262,20 @@ def _make_links(upper: str, links: dict[bytes, str], held: dict[bytes, tuple[int
                 name = os.fsdecode(base)
                 if name in there and is_whiteout(os.stat(base, dir_fd=fd, follow_symlinks=False)):
                     os.unlink(base, dir_fd=fd)
-                _link(source, f"/proc/self/fd/{fd}/{name}")
+                _link(source, fd, name)
             os.utime(fd, ns=held[parent])
         finally:
             os.close(fd)
     root.close()
 
 
-def _link(source: str, target: str) -> None:
+def _link(source: str, directory: int, name: str) -> None:
     try:
-        os.link(source, target, follow_symlinks=False)
+        os.link(source, name, dst_dir_fd=directory, follow_symlinks=False)
     except OSError as error:
         if error.errno != errno.EMLINK:
             raise
+        target = f"/proc/self/fd/{directory}/{name}"
         shutil.copyfile(source, target, follow_symlinks=False)
         Attributes().apply(source, target, os.lstat(source))
 

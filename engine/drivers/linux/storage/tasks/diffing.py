@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
+import threading
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.storage.overlay_view import (
@@ -43,6 +44,7 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
     """Write the changes as a layer and return {digest, size}. fields: as in `changes`, and destination. The file is
     synced, because it becomes a blob by a rename."""
     with open(fields["destination"], "xb+") as file:
+        follower = _Follower(file.fileno())
         writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
         if fields.get("whole"):
             archive_compared(writer, fields)
@@ -50,11 +52,37 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
             os.chdir(fields["upper"])  # see `changes`
             _archive(writer, b".", b"")
         writer.finish()
+        follower.is_written.set()
         os.fchmod(file.fileno(), 0o644)
         os.fsync(file.fileno())
-        file.seek(0)
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
+        digest = follower.digest()
         return {"digest": f"sha256:{digest}", "size": os.fstat(file.fileno()).st_size}
+
+
+class _Follower:
+    """Hashes a file in a thread while it is written, and starts its way to the disk."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd, self._hash, self._size = fd, hashlib.sha256(), 0
+        self.is_written = threading.Event()
+        self._thread = threading.Thread(target=self._follow, daemon=True)
+        self._thread.start()
+
+    def digest(self) -> str:
+        """Call after `is_written` was set."""
+        self._thread.join()
+        self._read()  # raises what has ended the thread early
+        return self._hash.hexdigest()
+
+    def _follow(self) -> None:
+        while not self.is_written.wait(0.02):
+            self._read()
+
+    def _read(self) -> None:
+        while data := os.pread(self._fd, 4 << 20, self._size):
+            os.posix_fadvise(self._fd, self._size, len(data), os.POSIX_FADV_DONTNEED)  # writes dirty pages back
+            self._hash.update(data)
+            self._size += len(data)
 
 
 def _walk(upper: bytes, lowers: list[bytes], path: bytes, found: list[tuple[bytes, int]]) -> None:

@@ -13,9 +13,10 @@ import hashlib
 import os
 import stat
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, BinaryIO
 
 from engine.drivers.linux.storage import packets
+from engine.drivers.linux.storage.listings import skip_if_same
 from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
 from engine.drivers.linux.storage.rooted import Root, joined
 from engine.drivers.linux.storage.tasks.building import stage_of
@@ -26,21 +27,34 @@ ENTRIES_MAX = 10_000_000
 _DATA_BYTES = 32 << 10
 _REPORT_BYTES = 1 << 20
 _NAMES_MAX = 20
+_NO_NAMES = frozenset((b"", b".", b".."))
 _KEPT_XATTRS = (b"user.", b"security.capability")
 
 
 def receive_files(fields: dict[str, Any]) -> dict[str, Any]:
-    """fields: directory (exists, empty), previous: that of the last transfer, or "". Returns {entries, size, unchanged:
-    whether everything is as in the previous one; then nothing was made; changed, names: how many files are not, and the
-    first of them}."""
-    receiver = _Receiver(fields["directory"], fields["previous"])
+    """fields: directory (exists, empty), previous: that of the last transfer, or ""; listing: the name of a file beside
+    both. Returns {size, unchanged: whether everything is as in the previous one; then nothing was made; changed, names:
+    how many files are not, and the first of them}."""
+    own, last = (f"{fields[name]}/../{fields['listing']}" for name in ("directory", "previous"))
+    is_same, chunks = skip_if_same(last, _chunks()) if fields["previous"] else (False, _chunks())
     try:
-        for packet in packets.packets(lambda size: os.read(0, size)):
-            if receiver.take(packet):
-                return receiver.result()
+        if is_same:
+            _say(packets.framed(packets.END))
+            if any(packet.kind == packets.END for packet in packets.packets(chunks)):
+                return {"size": 0, "unchanged": True, "changed": 0, "names": []}
+        else:
+            with open(own, "wb") as listing:
+                result = _Receiver(fields["directory"], fields["previous"], listing).run(chunks)
+            if result["unchanged"]:  # only the times of directories differ
+                os.replace(own, last)
+            return result
     except PacketError as error:
         raise TaskError("invalid", f"error from sender: {error}") from error
     raise TaskError("unavailable", "the client has gone")
+
+
+def _chunks() -> Iterator[bytes]:
+    return iter(lambda: os.read(0, 1 << 18), b"")
 
 
 class _File:
@@ -55,7 +69,11 @@ class _File:
 
 
 class _Receiver:
-    def __init__(self, directory: str, previous: str) -> None:
+    def __init__(self, directory: str, previous: str, listing: BinaryIO) -> None:
+        self._listing = listing
+        self._replies = bytearray()
+        self._links: list[Entry] = []
+        """Further names of files, whose contents may not have arrived yet."""
         self._tree = Root(directory)
         self._before = Root(previous) if previous else None
         self._entries = 0
@@ -66,13 +84,33 @@ class _Receiver:
         self._names: list[str] = []
         self._wanted: dict[int, _File] = {}
         self._directories: list[Entry] = []
-        self._is_told = False
+        self._is_told = self._is_complete = False
         self._size = self._unreported = 0
         self._parent = b"", self._tree.directory(b"")
 
-    def take(self, packet: Packet) -> bool:
+    def run(self, chunks: Iterator[bytes]) -> dict[str, Any]:
+        """Receive everything. After an error the worker ends, which closes the files."""
+        if not any(map(self._take, packets.packets(self._answering(chunks)))):
+            raise TaskError("unavailable", "the client has gone")
+        if not self._is_complete:
+            raise PacketError("the transfer ended early")
+        for fd in (self._parent[1], self._tree.fd, *([self._before.fd] if self._before else [])):
+            os.close(fd)
+        return {"size": self._size, "unchanged": not self._differs, "changed": self._changed, "names": self._names}
+
+    def _answering(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        """Send the replies to each chunk together, before waiting for the next one."""
+        for chunk in chunks:
+            yield chunk
+            _say(bytes(self._replies))
+            self._replies.clear()
+
+    def _take(self, packet: Packet) -> bool:
         """Take a packet. Returns whether it was the last one."""
         if packet.kind == packets.STAT:
+            if self._is_told:
+                raise PacketError("an entry follows the end of the list")
+            self._listing.write(packet.message)
             if packet.entry is None:
                 self._is_told = True
                 self._compare_count()
@@ -84,17 +122,11 @@ class _Receiver:
             raise TaskError("invalid", f"error from sender: {packet.data.decode(errors='replace')}")
         elif packet.kind == packets.END:
             return True
-        if self._is_told and not self._wanted:
-            self._is_told = False
+        if self._is_told and not self._wanted and not self._is_complete:
+            self._is_complete = True
             self._finish()
-            _say(packets.framed(packets.END))
+            self._replies += packets.framed(packets.END)
         return False
-
-    def result(self) -> dict[str, Any]:
-        return {"entries": self._entries, "size": self._size, "unchanged": not self._differs} | {
-            "changed": self._changed,
-            "names": self._names,
-        }
 
     # -- attributes ----------------------------------------------------------------------------------------------------
 
@@ -170,16 +202,16 @@ class _Receiver:
         self._before.link(entry.path, parent, name)
 
     def _make(self, entry: Entry, number: int) -> None:
-        parent, name = self._place(entry.path)
-        path = f"/proc/self/fd/{parent}/{os.fsdecode(name)}"
         kind = stat.S_IFMT(entry.mode)
         if kind == stat.S_IFREG:
-            if entry.link:  # another name of an earlier file
-                self._tree.link(_checked(entry.link), parent, name)
-                return
-            self._wanted[number] = _File(entry)
-            _say(packets.framed(packets.REQUEST, number))
+            if entry.link:
+                self._links.append(entry)
+            else:
+                self._wanted[number] = _File(entry)
+                self._replies += packets.framed(packets.REQUEST, number)
             return
+        parent, name = self._place(entry.path)
+        path = f"/proc/self/fd/{parent}/{os.fsdecode(name)}"
         if kind == stat.S_IFDIR:
             os.mkdir(name, 0o700, dir_fd=parent)
             self._directories.append(entry)
@@ -234,6 +266,8 @@ class _Receiver:
         """Set the times of directories after everything in them was created."""
         if not self._differs:
             return
+        for entry in self._links:
+            self._tree.link(_checked(entry.link), *self._place(entry.path))
         if self._missing:
             self._name_missing()
         for entry in reversed(self._directories):
@@ -256,7 +290,7 @@ class _Receiver:
 def _checked(path: bytes) -> bytes:
     """Return a path below the directory. Checked, because a client can send any path."""
     parts = path.strip(b"/").split(b"/")
-    if not path or any(part in (b"", b".", b"..") for part in parts) or b"\0" in path:
+    if not path or not _NO_NAMES.isdisjoint(parts) or b"\0" in path:
         raise PacketError(f"invalid path {os.fsdecode(path)!r}")
     return b"/".join(parts)
 
@@ -305,7 +339,8 @@ def send_files(fields: dict[str, Any]) -> None:
             paths.append(path)
             _say(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, found, names))))
         _say(packets.framed(packets.STAT))
-        for packet in packets.packets(lambda size: os.read(0, size)):
+        os.close(fd)
+        for packet in packets.packets(_chunks()):
             if packet.kind == packets.REQUEST:
                 if packet.number >= len(paths):
                     raise TaskError("invalid", f"invalid file id {packet.number}")

@@ -1,0 +1,35 @@
+"""The list of files of a context's last transfer, as the bytes that the client sent.
+
+A client sends the same bytes for an unchanged folder, so comparing them replaces decoding each entry and looking at its
+file. Standard library only, because workers import it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from itertools import chain
+
+_READ_BYTES = 1 << 18
+
+
+def skip_if_same(path: str, chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
+    """Return whether the stream begins with the listing in a file. If so, also the rest of the stream; if not, all of
+    it."""
+    with open(path, "rb") as listing:
+        same = 0
+        for chunk in chunks:
+            expected = listing.read(len(chunk))
+            if not expected or not chunk.startswith(expected):
+                return False, chain(_beginning(os.dup(listing.fileno()), same), (chunk,), chunks)
+            if not listing.peek(1):
+                return True, chain((chunk[len(expected) :],), chunks)
+            same += len(chunk)
+    return False, chunks
+
+
+def _beginning(fd: int, size: int) -> Iterator[bytes]:
+    """Read from the open file, because another transfer may replace the listing."""
+    for start in range(0, size, _READ_BYTES):
+        yield os.pread(fd, min(size - start, _READ_BYTES), start)
+    os.close(fd)

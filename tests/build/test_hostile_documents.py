@@ -1,0 +1,64 @@
+"""Whatever a cache, a frontend or a client sends is read, or refused in words."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.aggregates.decider import Rejected
+from engine.build import messages as m
+from engine.build.cache_format import FIELD, parse_cache
+from engine.build.frontend_results import BASE_CONFIG, CONFIG, EPOCH, PLATFORMS, images_of
+from engine.build.graph import Graph
+from engine.build.operations import Platform, Source
+from engine.build.outputs import attestations_of, cache_output_of, output_of
+from engine.build.redaction import without_arguments, without_values
+from engine.build.source_policy import checked
+from engine.reactors.build.image_document import with_layers
+
+NAMES = st.sampled_from(f"{FIELD} key layers made_at rootfs diff_ids Platforms ID Platform os history created".split())
+VALUES = st.recursive(
+    st.none() | st.integers() | st.text(max_size=4),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES, inner, max_size=3),
+    max_leaves=6,
+)
+DOCUMENTS = st.binary(max_size=9) | st.dictionaries(NAMES, VALUES, max_size=3).map(lambda one: json.dumps(one).encode())
+ATTRIBUTES = st.sampled_from("name push mode compression-level source-date-epoch annotation-x.y attest:sbom".split())
+PATTERNS = st.text("ab*$1{}(\\", max_size=6)
+
+
+@given(DOCUMENTS)
+def test_any_cache(body: bytes) -> None:
+    with suppress(Rejected):
+        parse_cache(body)
+
+
+@given(st.dictionaries(st.sampled_from((CONFIG, BASE_CONFIG, EPOCH, PLATFORMS)), DOCUMENTS))
+def test_any_result_of_a_frontend(metadata: dict[str, bytes]) -> None:
+    with suppress(Rejected):
+        for image in images_of(m.Result(metadata=metadata), lambda _: Graph(), Platform(os="linux")):
+            with_layers(image.config, (), 1, image.base_config)
+
+
+@given(st.dictionaries(ATTRIBUTES, st.text(max_size=12), max_size=2))
+def test_any_attributes(attributes: dict[str, str]) -> None:
+    with suppress(Rejected):
+        attestations_of(attributes)
+        output_of(exporter := m.Exporter(type="image", attributes=attributes), 0)
+        cache_output_of(exporter)
+
+
+@given(st.integers(0, 3), PATTERNS, PATTERNS, PATTERNS)
+def test_any_policy(action: int, pattern: str, update: str, source: str) -> None:
+    rule = m.PolicyRule(action=action, selector=m.Selector(identifier=pattern), update=Source(identifier=update))
+    with suppress(Rejected):
+        checked(Source(identifier=source), (rule,))
+
+
+def test_the_log_gets_no_secret_of_the_options() -> None:
+    options = {"build-arg:A": "swordfish", "context": "https://me:swordfish@host/a.git", "cache-imports": "swordfish"}
+    assert "swordfish" not in str(without_values(options))
+    assert without_arguments("RUN get swordfish http://token@host", options) == "RUN get $A http://xxxxx@host"
