@@ -97,7 +97,7 @@ def deb(scratch: Path, output: Path, python: str, version: str) -> None:
     tree, wheel = scratch / "tree", build_wheel(scratch)
     _lay_out(tree / "usr", "/usr", python, wheel)
     if interpreter := shutil.which(f"python{python}"):  # otherwise the installation compiles, which delays an upgrade
-        subprocess.run([interpreter, "-m", "compileall", "-q", "-s", tree, "-p", "/", tree / "usr" / HOME], check=True)
+        subprocess.run([interpreter, "-m", "compileall", "-q", "-s", tree, "-p", "/", tree / "usr" / HOME], check=False)
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
     for source in (ROOT / "deploy/debian").iterdir():

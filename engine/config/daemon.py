@@ -142,6 +142,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     default_ipc_mode: str = "private"
     default_cgroupns_mode: str = ""
     default_stop_timeout_s: int = 10
+    cdi_spec_dirs: tuple[str, ...] = ("/etc/cdi", "/var/run/cdi")
     init: bool = False
     init_path: str = ""
     no_new_privileges: bool = False

@@ -42,6 +42,7 @@ other commands:
   ishmaeld doctor [--repair]      compare kernel and disk with the log, and repair differences
   ishmaeld erase CONTAINER...     destroy the keys of a container's environment and exec arguments
   ishmaeld dry-run                say whether this version can take over the log and the containers
+  ishmaeld import-docker [ROOT]   copy images, volumes, networks and containers of a stopped Docker
   ishmaeld teardown               stop all containers and remove their networks; the data stays
   replay why CONTAINER            why did it end, and who did that?
 
@@ -138,7 +139,7 @@ def _refuse(
     )  # fmt: skip
 
 
-ABSENT_FEATURES = ("cdi", "time-namespaces")
+ABSENT_FEATURES = ("time-namespaces",)
 """Features of dockerd that this engine lacks. Names that dockerd does not know have no effect there either."""
 LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"}
 
@@ -183,6 +184,7 @@ OPTIONS: tuple[Option, ...] = (
     _have("cgroup-parent", Kind.TEXT, "parent cgroup of all containers"),
     _have("default-ulimit", Kind.ULIMITS, "name=soft[:hard]", key="default-ulimits"),
     _have("default-shm-size", Kind.SIZE, "size of /dev/shm", field="default_shm_size_bytes"),
+    _have("cdi-spec-dir", Kind.LIST, "folders with specifications of CDI devices", key="cdi-spec-dirs"),
     _have("init", Kind.BOOLEAN, "run an init in every container"),
     _have("init-path", Kind.TEXT, "the init's binary"),
     _have("no-new-privileges", Kind.BOOLEAN, "set no_new_privs by default"),
@@ -248,7 +250,7 @@ OPTIONS: tuple[Option, ...] = (
         "feature",
         Kind.FEATURES,
         f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
-        "other features have no effect",
+        "cdi=false turns CDI off; other features have no effect",
         key="features",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "only a swarm has a control plane network"),
@@ -269,7 +271,6 @@ OPTIONS: tuple[Option, ...] = (
         "api-cors-header", Kind.TEXT, "", "requests from other sites are not allowed; dockerd 29 has removed the option"
     ),
     _refuse("bridge-accept-fwmark", Kind.TEXT, "", "the firewall rules ignore packet marks"),
-    _refuse("cdi-spec-dir", Kind.LIST, (), "there are no CDI devices", key="cdi-spec-dirs", also=(("",),)),
     _refuse("cpu-rt-period", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
@@ -385,6 +386,8 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
                 except ConfigError as error:
                     errors.append(str(error))
     _complete_tls(fields)
+    if fields.get("features", {}).get("cdi") is False:
+        fields["cdi_spec_dirs"] = ()
     try:
         fields["hosts"] = _hosts(fields.get("hosts", ()), TLS_PORT if fields.get("tls") else PLAIN_PORT)
     except ConfigError as error:
@@ -453,6 +456,8 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         value = {**fields.get(option.field, {}), **value}
     if option.flag == "storage-driver" and value == "overlayfs":
         value = "overlay2"  # containerd's name for the same file system, which Docker 29 uses
+    if option.flag == "cdi-spec-dir":
+        value = tuple(filter(None, value))
     if option.flag == "label":
         value = tuple(dict.fromkeys(value))
     if option.flag == "seccomp-profile":

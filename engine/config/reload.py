@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import logging
 
+import msgspec
 from msgspec.structs import replace
 
 from engine.config.daemon import DaemonConfig
@@ -56,6 +57,8 @@ def left_alone(first: DaemonConfig, read: DaemonConfig) -> tuple[str, ...]:
 def attributes(config: DaemonConfig) -> dict[str, str]:
     """Return the attributes of the event `daemon/reload`."""
     return {
+        "authorization-plugins": json.dumps(config.authorization_plugins, separators=(",", ":")),
+        "authorization-rules": msgspec.json.encode(config.authorization_rules).decode(),
         "debug": _word(config.debug),
         "default-runtime": config.default_runtime,
         "insecure-registries": json.dumps(config.insecure_registries, separators=(",", ":")),

@@ -18,10 +18,12 @@ import msgspec
 
 from engine.aggregates.values.drift import Outcome
 from engine.config import options
-from engine.config.daemon import ConfigError, DaemonConfig
+from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
 from engine.errors import PortError
 from engine.printable import printable, printable_json
 
+BESIDE_DOCKER = "/run/ishmael.sock"
+"""The socket of an installation on a host that has Docker (deploy/lifecycle)."""
 COMMAND = "doctor"
 WELL, ILL, UNKNOWN = 0, 1, 2
 """Exit statuses: no difference is left, some are left, the examination failed."""
@@ -98,10 +100,18 @@ def _runs(data_root: str) -> bool:
     return False
 
 
-def _ask(config: DaemonConfig, *, repair: bool) -> tuple[Outcome, ...]:
+def unix_socket(config: DaemonConfig) -> str:
+    """Return the path at which an engine with this configuration listens. Raises ConfigError."""
+    if config.hosts == (DEFAULT_HOST,) and os.path.exists(BESIDE_DOCKER):
+        return BESIDE_DOCKER
     place = next((host.removeprefix("unix://") for host in config.hosts if host.startswith("unix://")), "")
     if not place:
         raise ConfigError("the engine runs, and listens on no unix socket: name it by -H unix://...")
+    return place
+
+
+def _ask(config: DaemonConfig, *, repair: bool) -> tuple[Outcome, ...]:
+    place = unix_socket(config)
     connection = http.client.HTTPConnection("localhost", timeout=ANSWER_S)
     connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:

@@ -1,6 +1,6 @@
-"""The commands around an upgrade and a removal: `ishmaeld dry-run` (WIN-21) and `ishmaeld teardown`.
+"""The commands around a move, an upgrade and a removal: `ishmaeld import-docker`, `dry-run` (WIN-21) and `teardown`.
 
-Both take the options with which the engine is started.
+They take the options with which the engine is started.
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from engine import bootstrap
 from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.daemon.doctor import unix_socket
 from engine.eventlog.salvage import salvage
+from engine.migration.importer import import_docker
 from engine.projections.events_feed import EventsFeed
 from engine.projections.views import Views
 
 ABOUT = {
+    "import-docker": "Copy the images, volumes, networks and containers of a stopped Docker into the engine that runs "
+    "at -H. Docker's files are only read.",
     "dry-run": "Read the configuration and the whole log with this version, and say what a start would do. Changes "
     "nothing; another version may be running.",
     "teardown": "Stop all containers, and remove their networks and the supervisor from the kernel. The data stays. "
@@ -29,20 +33,26 @@ ABOUT = {
 
 def run(name: str, arguments: list[str]) -> None:
     """Raises ConfigError."""
-    config = options.load(parser(name, ABOUT[name]).parse_args(arguments))
-    if name == "teardown":
+    given = _parser(name).parse_args(arguments)
+    config = options.load(given)
+    if name == "import-docker":
+        import_docker(Path(given.root), unix_socket(config))
+    elif name == "teardown":
         trio.run(bootstrap.teardown, config)
     else:
         print("\n".join(_dry_run(bootstrap.remapped(config)[0])))
 
 
-def parser(name: str, about: str, operands: str = "") -> argparse.ArgumentParser:
+def _parser(name: str) -> argparse.ArgumentParser:
     """Return the parser of a command that takes the engine's options, which its help does not repeat."""
     command = options.parser()
-    command.usage, command.description = f"ishmaeld {name} {operands}[OPTION OF THE ENGINE]...", about
+    command.usage, command.description = f"ishmaeld {name} [OPTION OF THE ENGINE]...", ABOUT[name]
     command.epilog, command.formatter_class = None, argparse.HelpFormatter
     for action in command._actions:
         action.help = argparse.SUPPRESS
+    if name == "import-docker":
+        command.usage += " [ROOT]"
+        command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
     return command
 
 

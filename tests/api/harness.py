@@ -22,6 +22,7 @@ from engine.api.http.listener import serve_api
 from engine.api.routes import absent, events, system
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
+from engine.drivers.linux.devices import LinuxHostDevices
 from engine.drivers.linux.host import LinuxHost
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.entropy import SystemEntropy
@@ -52,7 +53,9 @@ def context(**changes: Any) -> ApiContext:
         "entropy": SystemEntropy(),
         "host": LinuxHost(),
         "facts": RuleFacts(cpus=frozenset({0})),
-        "ports": SimpleNamespace(networks=SimpleNamespace(drivers=DOCKERS), plugins=HostPlugins(())),
+        "ports": SimpleNamespace(
+            networks=SimpleNamespace(drivers=DOCKERS), devices=LinuxHostDevices(), plugins=HostPlugins(())
+        ),
         "engine_id": "b3c1f3a2-0000-4000-8000-000000000000",
     }
     return ApiContext(**{**fields, **changes})

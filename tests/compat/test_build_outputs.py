@@ -118,6 +118,11 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
     assert f"sha256:{statement['subject'][0]['digest']['sha256']}" == index["manifests"][0]["digest"]
     assert "pkg:docker/busybox@latest" in str(statement) and "swordfish" not in str(statement)
     assert engine.json(f"/images/{(tmp_path / 'id').read_text()}/json")["RepoTags"] == [name]
+    (attested,) = engine.json(
+        f'/images/{name}/attestations?statement=1&platform={{"os":"linux","architecture":"arm64"}}'
+    )
+    assert (attested["Statement"], attested["PredicateType"]) == (statement, statement["predicateType"])
+    assert engine.json(f"/images/{name}/attestations?type=other") == engine.json("/images/busybox/attestations") == []
     engine.cli("tag", name, f"{registry}/later:1")
     engine.cli("push", f"{registry}/later:1")
     assert fetched(registry, "later/manifests/1") == index

@@ -1,4 +1,4 @@
-"""Containers use volume and log plugins: programs of the host, and a managed plugin from a registry."""
+"""Containers use what others add to an engine: volume and log plugins, a managed plugin, CDI devices."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from tests.support import shelf_plugin
 from tests.support.engine import Engine, running_engine
 from tests.support.images import layer_of
 from tests.support.plugins import Stub
+from tests.support.registry import tool
 
 pytestmark = pytest.mark.root
 
@@ -33,7 +34,9 @@ def sockets() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def module_engine(sockets: Path) -> Iterator[Engine]:
-    with running_engine(f"--plugin-dir={sockets}") as engine:
+    with running_engine(
+        f"--plugin-dir={sockets}", f"--cdi-spec-dir={sockets}/cdi", f"--add-runtime=oci={tool('runc')}"
+    ) as engine:
         yield engine
 
 
@@ -214,3 +217,36 @@ def test_invalid_archives_of_plugins_leave_nothing(engine: Engine) -> None:
     for body in (b"noise" * 200, linked.getvalue(), *(layer_of({"config.json": c, "rootfs/a": b""}) for c in configs)):
         assert engine.request("POST", "/plugins/create?name=bad", body)[0] == 400
     assert engine.json("/plugins") == [] == os.listdir(engine.data_root / "plugins")
+
+
+GPUS = """
+cdiVersion: 0.7.0
+kind: nvidia.com/gpu
+containerEdits:
+  env: [DRIVER=550]
+  additionalGids: [44]
+  mounts: [{hostPath: FOLDER/library, containerPath: /lib/libgpu.so, options: [ro, bind]}]
+devices:
+- {name: "0", containerEdits: {deviceNodes: [{path: /dev/gpu0, hostPath: /dev/zero}]}}
+- {name: all, containerEdits: {hooks: [{hookName: createRuntime, path: /bin/touch, args: [touch, FOLDER/hooked]}]}}
+"""
+
+
+def test_cdi_specifications_give_devices_by_name_and_as_gpus(engine: Engine, sockets: Path) -> None:
+    """SYS-22, CTR-43."""
+    folder = sockets / "cdi"
+    folder.mkdir()
+    files = {"gpus.yaml": GPUS.replace("FOLDER", str(folder)), "library": "lib", "a.json": "[" * 9999, "b.yaml": "\0:"}
+    for name, text in files.items():
+        (folder / name).write_text(text)
+    info = engine.json("/info")
+    assert [each["ID"] for each in info["DiscoveredDevices"]] == ["nvidia.com/gpu=0", "nvidia.com/gpu=all"]
+    assert sum("CDI specification" in warning for warning in info["Warnings"]) == 2
+    script = "echo $DRIVER $(cat /lib/libgpu.so) $(head -c 3 /dev/gpu0 | wc -c) $(id -G | grep -o 44)"
+    assert engine.out("run", "--gpus=1", "busybox", "sh", "-c", script) == "550 lib 3 44"
+    host = {"DeviceRequests": [{"Driver": "cdi", "DeviceIDs": ["nvidia.com/gpu=0", "a.b/c=d"]}]}
+    made = engine.post("/containers/create", {"Image": "busybox", "HostConfig": host})
+    assert "unresolvable CDI devices a.b/c=d" in refusal(engine, "start", made["Id"])
+    assert "does not run hooks" in refusal(engine, "run", "--gpus=all", "busybox")
+    engine.cli("run", "--gpus=all", "--runtime=oci", "busybox", "true")
+    assert (folder / "hooked").exists()

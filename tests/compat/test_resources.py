@@ -113,6 +113,15 @@ def test_block_io_by_device(engine: Engine) -> None:
             assert shown == f"{number} {rate}"
     assert engine.json("/containers/io/json")["HostConfig"]["BlkioDeviceReadBps"] == [{"Path": device, "Rate": 1048576}]
 
+    change = {"BlkioDeviceReadBps": [{"Path": device, "Rate": 4 << 20}], "BlkioDeviceWriteBps": []}
+    assert "since API 1.55" in engine.post("/v1.54/containers/io/update", change)["Warnings"][0]
+    engine.post("/v1.55/containers/io/update", change)
+    if V2:
+        assert read(engine, "io", "", "", "io.max") == f"{number} rbps=4194304 wbps=max riops=100 wiops=200"
+    else:
+        files = (f"blkio.throttle.{file}_device" for file in ("read_bps", "write_bps", "read_iops"))
+        assert [read(engine, "io", "blkio", file, "") for file in files] == [f"{number} 4194304", "", f"{number} 100"]
+
 
 def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
     """RES-05: with the message of moby's stat."""

@@ -190,7 +190,7 @@ def test_devices_and_rules(engine: Engine) -> None:
 
 
 def test_devices_of_others_are_refused(engine: Engine) -> None:
-    """CTR-43: neither GPUs nor CDI; with Docker's message for a missing driver."""
+    """CTR-43: this host has no GPU; with Docker's message for a missing driver."""
     gpus = engine.cli("run", "--rm", "--gpus", "all", "busybox", "true", check=False)
     assert 'could not select device driver "" with capabilities: [[gpu]]' in gpus.stderr
     cdi = engine.cli("run", "--rm", "--device", "vendor.com/class=one", "busybox", "true", check=False)

@@ -85,7 +85,7 @@ def test_what_changes_nothing_is_said_in_one_line_each() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ('{"features": {"cdi": true}}', "the option feature is not implemented by this engine: cdi"),
+        ('{"features": {"time-namespaces": true}}', "the option feature is not implemented by this engine: time-"),
         ('{"authorization-rules": [{"allow": ["*"]}]}', "a rule needs users"),
         ('{"selinux-enabled": true}', "the option selinux-enabled is not implemented"),
         ('{"ip6tables": false}', "ip6tables=false is not implemented"),

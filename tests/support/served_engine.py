@@ -26,6 +26,7 @@ from engine.api.operations.disk_usage import Sizes
 from engine.api.routes import disk_usage, image_transfers, images, networks, registry, volumes
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
+from engine.drivers.linux.devices import LinuxHostDevices
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.network import NetworkInventory, NetworkSpec
@@ -318,6 +319,7 @@ async def running_engine(
     ports = types.SimpleNamespace(
         registry=registry_port or MemoryRegistry(),
         networks=RememberedNetworks(),
+        devices=LinuxHostDevices(),
         plugins=HostPlugins(()),
         volumes=DirectoryVolumes(data_root / "volumes"),
         rootfs=storage.rootfs,

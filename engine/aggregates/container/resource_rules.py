@@ -37,7 +37,10 @@ _PER_DEVICE = (
     ("blkio-write-iops", "blkio_device_write_iops", "IOPS Block write limit", "Block I/O IOPS write limit discarded."),
 )
 
+PER_DEVICE = tuple(row[1] for row in _PER_DEVICE)
+
 UPDATABLE = (
+    *PER_DEVICE,
     "blkio_weight",
     "cpu_shares",
     "nano_cpus",
@@ -98,6 +101,18 @@ def admitted(wanted: R, facts: ResourceFacts, *, update: bool = False) -> tuple[
         if limit.soft > limit.hard >= 0:
             _invalid(f"ulimit soft limit must be less than or equal to hard limit: {limit.soft} > {limit.hard}")
     return admission.wanted, tuple(admission.warnings)
+
+
+def with_device_changes(merged: Resources, before: Resources, given: Resources) -> Resources:
+    """Return the limits to write, with only those lists of devices that an update has. The kernel keeps a device's
+    limit until it is overwritten, so a device that is no longer listed gets 0, which means none."""
+    lists: dict[str, object] = dict.fromkeys(PER_DEVICE)
+    for name in PER_DEVICE:
+        if (wanted := getattr(given, name)) is not None:
+            kept = {entry.path for entry in wanted}
+            gone = [type(entry)(path=entry.path) for entry in getattr(before, name) or () if entry.path not in kept]
+            lists[name] = (*gone, *wanted)
+    return replace(merged, **lists)
 
 
 def not_updatable(wanted: Resources) -> tuple[str, ...]:

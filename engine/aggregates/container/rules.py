@@ -294,8 +294,4 @@ def _check_absent(host: HostConfig, facts: RuleFacts) -> None:
         _invalid(f"unknown or invalid runtime name: {host.runtime}")
     if host.userns_mode not in ("", "host"):
         _invalid(f"invalid USER mode: {host.userns_mode}")
-    for request in host.device_requests or ():
-        # Neither a GPU driver nor CDI is registered here (CTR-43).
-        wanted = " ".join(f"[{' '.join(group)}]" for group in request.capabilities or ())
-        _invalid(f'could not select device driver "{request.driver}" with capabilities: [{wanted}]')
     _check_storage(host, facts)

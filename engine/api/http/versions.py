@@ -10,7 +10,7 @@ import re
 from engine.aggregates.decider import Reason, Rejected
 
 ENGINE_VERSION = "0.1.0"
-API_VERSION_MAX = (1, 53)
+API_VERSION_MAX = (1, 56)
 API_VERSION_MIN = (1, 24)
 
 ApiVersion = tuple[int, int]

@@ -9,7 +9,7 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.decide import UPDATE_UNDER_WAY
-from engine.aggregates.container.resource_rules import UPDATABLE, admitted, not_updatable
+from engine.aggregates.container.resource_rules import PER_DEVICE, UPDATABLE, admitted, not_updatable
 from engine.aggregates.container.rules import check_restart_policy
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Reason, Rejected
@@ -20,6 +20,8 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.api.params import cause_of
+
+PER_DEVICE_SINCE = (1, 55)
 
 
 class UpdateBody(Resources, frozen=True, kw_only=True):
@@ -62,6 +64,10 @@ class _Updates:
             check_restart_policy(policy)
         resources, warnings = admitted(given, self._context.facts, update=True)
         ignored = not_updatable(resources)
+        if api_version < PER_DEVICE_SINCE:  # older clients send empty lists without meaning to clear anything
+            if any(getattr(resources, name) for name in PER_DEVICE):
+                warnings += ("Limits of block devices can be updated since API 1.55. Discarded.",)
+            resources = replace(resources, **dict.fromkeys(PER_DEVICE))
         if ignored:
             warnings += (f"{', '.join(ignored)}: cannot be changed by an update. Discarded.",)
             resources = Resources(**{name: getattr(resources, name) for name in UPDATABLE})

@@ -12,9 +12,9 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import ImageStatus
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
-from engine.api.http.app import not_implemented
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
+from engine.api.operations.attestations import statements
 from engine.api.operations.image_platforms import decode_platform, find
 from engine.api.operations.list_images import filtered, summary_of, target_of
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
@@ -35,11 +35,9 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
     @routes.get("/images/json")
     async def list_images() -> Response:
         query, version = Query.of(request), request.api_version
-        if version >= (1, 54) and query.flag("identity"):
-            raise not_implemented("listing images with identity")
         found = filtered(context, query.filters(), every=query.flag("all"))
         shared = shapes.layer_uses(context.views.images) if version >= (1, 42) and query.flag("shared-size") else None
-        manifests = version >= (1, 47) and query.flag("manifests")
+        manifests = (version >= (1, 47) and query.flag("manifests")) or (version >= (1, 54) and query.flag("identity"))
         summaries = [await summary_of(context, state, version, shared, manifests=manifests) for state in found]
         return json_response(summaries)
 
@@ -54,6 +52,16 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
         config = await context.images.config_of(state)
         shape = shapes.inspect(state, config, context.config, version)
         return json_response(shape | await target_of(context, state, version, manifests=manifests))
+
+    @routes.get("/images/<path:name>/attestations")
+    async def attestations(name: str) -> Response:
+        query = Query.of(request)
+        if request.api_version < (1, 55):
+            raise Rejected(Reason.INVALID, "attestations require API version 1.55 or later")
+        if len(asked := query.all("platform")) > 1:
+            raise Rejected(Reason.INVALID, "only one platform value is supported")
+        state = find(context, name, decode_platform(asked[0]) if asked else None)
+        return json_response(await statements(context, state, query.all("type"), bodies=query.flag("statement")))
 
     @routes.get("/images/<path:name>/history")
     async def history(name: str) -> Response:

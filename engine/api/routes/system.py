@@ -20,6 +20,7 @@ from engine.api.http.responses import json_body, json_response
 from engine.api.shapes import swarm as swarm_shapes
 from engine.api.shapes import system as shapes
 from engine.drivers.ports.plugins import LOG, VOLUME
+from engine.oci import cdi
 from engine.planning.swarm import SwarmStatus
 
 NO_CACHE = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
@@ -58,6 +59,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.get("/info")
     async def info() -> Response:
         swarm = await swarm_info(context)
+        specifications, invalid = await context.ports.devices.specifications(context.config.cdi_spec_dirs)
         facts = shapes.InfoFacts(
             host=context.host.facts(),
             config=context.config,
@@ -72,7 +74,8 @@ def blueprint(context: ApiContext) -> Blueprint:
             volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.ports.plugins.active(VOLUME)})),
             network_drivers=tuple(sorted(context.ports.networks.drivers)),
             init_path=context.init_path,
-            damage=tuple(context.damage()),
+            damage=(*context.damage(), *invalid),
+            devices=tuple(cdi.by_name(specifications)),
             swarm=swarm,
         )
         return json_response(shapes.info(facts, current_request().api_version))

@@ -53,6 +53,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     log_drivers: tuple[str, ...] = ()
     volume_drivers: tuple[str, ...] = ()
     init_path: str = ""
+    devices: tuple[str, ...] = ()
     damage: tuple[str, ...] = ()
     swarm: Mapping[str, Any]
 
@@ -142,17 +143,19 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         "InitCommit": commit(api_version),
         "SecurityOptions": security_options(facts),
         "DefaultAddressPools": [{"Base": pool.base, "Size": pool.size} for pool in config.default_address_pools],
-        "CDISpecDirs": [],
+        "CDISpecDirs": list(config.cdi_spec_dirs),
         "Warnings": warnings(facts),
-        **gated(api_version),
+        **gated(facts, api_version),
     }
 
 
-def gated(api_version: versions.ApiVersion) -> dict[str, Any]:
+def gated(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
     """Return keys that exist only in some versions."""
     keys: dict[str, Any] = {}
     if api_version >= (1, 49):
         keys["FirewallBackend"] = {"Driver": "nftables"}
+    if api_version >= (1, 50) and facts.devices:
+        keys["DiscoveredDevices"] = [{"Source": "cdi", "ID": name} for name in facts.devices]
     if api_version < (1, 50):
         keys |= {"BridgeNfIptables": False, "BridgeNfIp6tables": False}
     return keys

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+import trio
 
 from engine.errors import Fault, PortError
+from engine.oci.cdi import Specification
 from engine.oci.resources import DeviceNode
 
 SKIPPED = frozenset({"pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev", "hugepages"})
 """Entries of /dev that are not devices of the host. Source: opencontainers/runc libcontainer/devices."""
 SKIPPED_NODES = frozenset({"console", "ptmx", "tty", "null", "zero", "full", "random", "urandom"})
 """Every container has these itself."""
+SPECIFICATION_BYTES_MAX = 4 << 20
 
 
 class LinuxHostDevices:
@@ -46,6 +53,10 @@ class LinuxHostDevices:
             words = f"stat {path}: {(error.strerror or '').lower()}"
             raise PortError("device", words, errno=error.errno or 0) from error
         return os.major(found.st_rdev), os.minor(found.st_rdev)
+
+    async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
+        existing = list(filter(os.path.isdir, folders))
+        return await trio.to_thread.run_sync(_specifications, existing) if existing else ([], [])
 
     async def all(self) -> tuple[DeviceNode, ...]:
         return tuple(_node(node, path, "rwm") for path, node in _walk("/dev"))
@@ -89,3 +100,17 @@ def _not_a_device(path: str) -> PortError:
         f'error gathering device information while adding custom device "{path}": not a device node',
         fault=Fault.INVALID,
     )
+
+
+def _specifications(folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
+    found, problems = [], []
+    for path in (path for folder in folders for path in sorted(Path(folder).glob("*"))):
+        try:
+            if path.suffix in (".json", ".yaml") and path.is_file():
+                with path.open("rb") as file:
+                    text = file.read(SPECIFICATION_BYTES_MAX)
+                plain = msgspec.json.decode(text) if path.suffix == ".json" else msgspec.yaml.decode(text)
+                found.append(msgspec.convert(plain, Specification))
+        except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+            problems.append(f"the CDI specification {path} is not used: {error}")
+    return found, problems

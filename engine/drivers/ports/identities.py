@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from engine.drivers.ports.runtime import RootFilesystem
+from engine.oci.cdi import Specification
 from engine.oci.resources import DeviceNode
 from engine.oci.spec import Identity
 
@@ -34,4 +35,8 @@ class HostDevices(Protocol):
 
     async def numbers(self, path: str) -> tuple[int, int]:
         """Return (major, minor) of a path. Raises PortError if it does not exist."""
+        ...
+
+    async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
+        """Return the CDI specifications in these folders, and a sentence for each invalid file."""
         ...

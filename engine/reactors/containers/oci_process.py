@@ -20,6 +20,7 @@ from engine.aggregates.values.config import ContainerConfig, HostConfig
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.security import apparmor_profile
 from engine.drivers.ports.runtime import RootFilesystem
+from engine.oci import cdi
 from engine.oci import spec as oci
 from engine.oci.resources import DeviceNode, limited_devices
 from engine.reactors.base import ReactorContext
@@ -88,6 +89,7 @@ class Processes:
         sandboxing: Sandboxing,
     ) -> dict[str, Any]:
         """The spec of a start. Raises Rejected or PortError."""
+        edits = await self._device_edits(state)
         given = ProcessInput(
             owner_id=state.container_id,
             config=state.config,
@@ -101,9 +103,28 @@ class Processes:
             },
             shared=self._shared(state, sandboxing),
             mounts=mounts,
-            devices=await self._nodes(state),
+            devices=(*await self._nodes(state), *await self._named_nodes(edits)),
         )
-        return await process_spec(self._context, given)
+        spec = await process_spec(self._context, given)
+        for each in edits:
+            cdi.apply(spec, each)
+        return spec
+
+    async def _device_edits(self, state: ContainerState) -> tuple[cdi.Edits, ...]:
+        """Specifications are read at each start, because a boot or a new driver changes them."""
+        if not state.host.device_requests:
+            return ()
+        specifications, _ = await self._devices.specifications(self._context.config.cdi_spec_dirs)
+        return cdi.resolve(state.host.device_requests, cdi.by_name(specifications))
+
+    async def _named_nodes(self, edits: tuple[cdi.Edits, ...]) -> list[DeviceNode]:
+        found: dict[str, DeviceNode] = {}
+        for wanted in (node for each in edits for node in each.device_nodes):
+            given = {"mode": wanted.file_mode and wanted.file_mode & 0o777, "uid": wanted.uid, "gid": wanted.gid}
+            changes = {key: value for key, value in given.items() if value is not None}
+            for node in await self._devices.find(wanted.host_path or wanted.path, wanted.path, wanted.permissions):
+                found[node.path] = msgspec.structs.replace(node, **changes)
+        return list(found.values())
 
     def is_remapped(self, state: ContainerState) -> bool:
         """Whether its namespaces belong to a separate user namespace."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from engine.aggregates.container import commands as c
-from engine.aggregates.container.resource_rules import UPDATABLE
+from engine.aggregates.container.resource_rules import UPDATABLE, with_device_changes
 from engine.aggregates.container.state import with_resources
 from engine.aggregates.decider import Command
 from engine.aggregates.values.config import Resources
 from engine.errors import PortError
-from engine.oci.resources import limits
+from engine.oci.resources import limited_devices, limits
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers import plan as effects
 
@@ -27,9 +27,11 @@ class Updates:
             return
         host = with_resources(state.host, state.updating.resources)
         merged = Resources(**{name: getattr(host, name) for name in UPDATABLE})
+        merged = with_device_changes(merged, state.host, state.updating.resources)
         report: Command = c.ReportUpdated(container_id=effect.container_id, update=effect.number)
         try:
-            await self._runtime.update(effect.container_id, limits(merged))
+            numbers = {path: await self._context.ports.devices.numbers(path) for path in limited_devices(merged)}
+            await self._runtime.update(effect.container_id, limits(merged, numbers))
         except PortError as error:
             report = c.ReportUpdateFailed(container_id=effect.container_id, update=effect.number, error=error.message)
         await self._context.report(NAME, correlation, report)

@@ -12,7 +12,6 @@ from engine.aggregates.container.state import stop_deadline
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.config import (
     ContainerConfig,
-    DeviceRequest,
     HealthConfig,
     HostConfig,
     LogConfig,
@@ -137,10 +136,6 @@ def test_a_configuration_is_refused_in_dockers_words(config: dict, words: str) -
         ),
         ({"runtime": "magic"}, "unknown or invalid runtime name: magic"),
         ({"userns_mode": "keep-id"}, "invalid USER mode: keep-id"),
-        (
-            {"device_requests": (DeviceRequest(driver="", capabilities=(("gpu",),)),)},
-            'could not select device driver "" with capabilities: [[gpu]]',
-        ),
         (
             {"storage_opt": {"size": "1G"}},
             "--storage-opt is supported only for overlay over xfs with 'pquota' mount option",

@@ -59,6 +59,9 @@ class NoDevices:
         await trio.lowlevel.checkpoint()
         return ()
 
+    async def specifications(self, folders: object) -> tuple[list[object], list[str]]:
+        return [], []
+
     async def numbers(self, path: str) -> tuple[int, int]:
         await trio.lowlevel.checkpoint()
         return 8, 0

@@ -196,10 +196,10 @@ def _v2(base: str, facts: HostFacts, resources: Mapping[str, Any]) -> list[Write
     if block.get("weight"):
         put(weighing, scale(block["weight"]))
     for entry in block.get("weightDevice") or ():
-        put(weighing, f"{entry['major']}:{entry['minor']} {scale(entry['weight'])}")
+        put(weighing, f"{entry['major']}:{entry['minor']} {scale(entry['weight']) if entry['weight'] else 'default'}")
     for key, _, word in _THROTTLES:
         for entry in block.get(key) or ():
-            put("io.max", f"{entry['major']}:{entry['minor']} {word}={entry['rate']}")
+            put("io.max", f"{entry['major']}:{entry['minor']} {word}={entry['rate'] or 'max'}")
     for entry in resources.get("hugepageLimits") or ():
         put(f"hugetlb.{entry['pageSize']}.max", entry["limit"])
     return writes

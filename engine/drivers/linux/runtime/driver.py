@@ -199,6 +199,9 @@ class LinuxRuntime:
             verb, prefix = "start", START_PREFIX + "error during container init: "
             spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
             compiled = self._compile(spec_filter) if spec_filter else Filter()
+            if launch.spec.get("hooks"):
+                words = "the native runtime does not run hooks, which a CDI device needs: use --runtime with runc"
+                raise PortError("start", words, fault=Fault.NOT_IMPLEMENTED)
             native = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
             native["placeholder"] = await self._scope(launch)
             prepared: ContainerPlan | ForeignPlan = native

@@ -27,7 +27,7 @@ def apply(writes: Sequence[Write]) -> list[Write]:
     try:
         refused = [write for write in writes if not _tried(write, done)]
         for path, data in refused:
-            before = _read(path)
+            before = _undoing(path, data)
             _write(path, data)
             done.append((path, before))
     except OSError:
@@ -43,7 +43,7 @@ def apply(writes: Sequence[Write]) -> list[Write]:
 
 def _tried(write: Write, done: list[Write]) -> bool:
     path, data = write
-    before = _read(path)
+    before = _undoing(path, data)
     try:
         _write(path, data)
     except OSError as error:
@@ -52,6 +52,15 @@ def _tried(write: Write, done: list[Write]) -> bool:
         return False
     done.append((path, before))
     return True
+
+
+def _undoing(path: str, data: bytes) -> bytes:
+    """Return what undoes a write. A file with limits of devices has a line for each, and takes one at a time."""
+    device, _, value = data.partition(b" ")
+    if b":" not in device:
+        return _read(path)
+    none = value.partition(b"=")[0] + b"=max" if b"=" in value else b"0" if "/blkio." in path else b"default"
+    return next((line for line in _read(path).splitlines() if line.startswith(device + b" ")), device + b" " + none)
 
 
 def _read(path: str) -> bytes:

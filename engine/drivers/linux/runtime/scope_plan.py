@@ -118,11 +118,14 @@ def _block_io(block: Mapping[str, Any], block_weight: str) -> list[Property]:
     if block_weight != "io.bfq.weight":  # systemd knows only the other file
         if block.get("weight"):
             found.append(("IOWeight", ("t", io_weight(block["weight"]))))
-        weights = [(_block_node(entry), io_weight(entry["weight"])) for entry in block.get("weightDevice") or ()]
+        weights = [
+            (_block_node(entry), io_weight(entry["weight"]) if entry["weight"] else 100)
+            for entry in block.get("weightDevice") or ()
+        ]
         if weights:
             found.append(("IODeviceWeight", ("a(st)", weights)))
     for key, name in _IO_MAX.items():
-        rates = [(_block_node(entry), entry["rate"]) for entry in block.get(key) or ()]
+        rates = [(_block_node(entry), entry["rate"] or 2**64 - 1) for entry in block.get(key) or ()]
         if rates:
             found.append((name, ("a(st)", rates)))
     return found

@@ -1,0 +1,1 @@
+"""`ishmaeld import-docker`. See docs/operating.md."""

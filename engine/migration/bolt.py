@@ -1,0 +1,60 @@
+"""Reads a bucket of a bbolt database, in which dockerd keeps networks and the labels of volumes. Pure.
+
+Source: go.etcd.io/bbolt, internal/common (page.go, meta.go, bucket.go). Little-endian hosts only.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+_PAGE = struct.Struct("<8xHH4x")  # flags, count
+_META = struct.Struct("<I4xI4xQ24xQQ")  # magic, page size, root page, transaction, checksum
+_BRANCH = struct.Struct("<8xQ")  # child page
+_LEAF = struct.Struct("<4xIII")  # offset of the key, its size, the value's size
+_BUCKET = struct.Struct("<Q8x")  # root page; 0 if the page follows inline
+_MAGIC, _IS_BRANCH = 0xED0CDAED, 1
+
+
+def bucket(database: bytes, name: bytes) -> dict[bytes, bytes]:
+    """Return the entries of a top-level bucket; none if it does not exist. Raises ValueError for a damaged file."""
+    data = memoryview(database)
+    try:
+        size = _META.unpack_from(data, _PAGE.size)[1]
+        _, root = max(_roots(data, size))
+        header = next((value for key, value in _entries(data, size, data[root * size :]) if key == name), None)
+        if header is None:
+            return {}
+        (root,) = _BUCKET.unpack_from(header)
+        page = data[root * size :] if root else header[_BUCKET.size :]
+        return {bytes(key): bytes(value) for key, value in _entries(data, size, page)}
+    except (struct.error, ValueError) as error:
+        raise ValueError("not a valid bbolt database") from error
+
+
+def _roots(data: memoryview, size: int) -> Iterator[tuple[int, int]]:
+    """Yield (transaction, root page) of each of the two meta pages that is complete."""
+    for at in (_PAGE.size, size + _PAGE.size):
+        magic, _, root, transaction, checksum = _META.unpack_from(data, at)
+        fnv = 0xCBF29CE484222325
+        for byte in data[at : at + _META.size - 8]:
+            fnv = (fnv ^ byte) * 0x100000001B3 % 2**64
+        if (magic, checksum) == (_MAGIC, fnv):
+            yield transaction, root
+
+
+def _entries(data: memoryview, size: int, root: memoryview) -> Iterator[tuple[memoryview, memoryview]]:
+    """A valid tree has no more bytes than its file, which also ends cycles."""
+    waiting, left = [root], len(data)
+    while waiting:
+        page = waiting.pop()
+        flags, count = _PAGE.unpack_from(page)
+        for at in range(_PAGE.size, _PAGE.size + count * _LEAF.size, _LEAF.size):
+            offset, key_size, value_size = (0, 0, 0) if flags & _IS_BRANCH else _LEAF.unpack_from(page, at)
+            if (left := left - _LEAF.size - key_size - value_size) < 0:
+                raise ValueError("the tree is larger than its file")
+            if flags & _IS_BRANCH:
+                waiting.append(data[_BRANCH.unpack_from(page, at)[0] * size :])
+            else:
+                entry = page[at + offset :]
+                yield entry[:key_size], entry[key_size : key_size + value_size]
