@@ -11,7 +11,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 
-from engine.aggregates.build import BuildFilesChanged, BuildStarted, BuildStepDone, ChangedFiles, Step
+from engine.aggregates.build import (
+    BuildCancelled,
+    BuildFailed,
+    BuildFilesChanged,
+    BuildStarted,
+    BuildStepDone,
+    BuildStepStarted,
+    ChangedFiles,
+    Step,
+)
 from engine.aggregates.build_cache import ResultsDiscarded
 from engine.build.keys import COMMAND, Key, identity
 from replay.reader import LogReader
@@ -19,6 +28,8 @@ from replay.world import NotFoundError, familiar
 
 _PLACE = re.compile(r"^\[([^\]]*)\] ")
 _NETWORK = "network "
+_LINK = "LINK "
+"""The second half of `COPY --link`, which does no work."""
 _NAMES_SHOWN = 5
 
 
@@ -31,13 +42,15 @@ class Reason(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
-    """A build: the steps that ran, with their reasons, and the number of steps from the cache."""
+    """A build: the steps that ran, with their reasons, and the number of steps from the cache. error: why it
+    has not finished, or ""."""
 
     build_id: str
     names: tuple[str, ...]
     at: int
     done: tuple[Reason, ...]
     found: int
+    error: str = ""
 
 
 class _Build:
@@ -48,14 +61,17 @@ class _Build:
         self.steps: list[tuple[Step, bool]] = []
         """With whether it came from the cache."""
         self.changed: list[ChangedFiles] = []
+        self.lost: dict[str, str] = {}
+        """Why an earlier run of a step has left no result, by key."""
+        self.error = ""
 
 
 class _History:
-    """All builds, oldest first, and why results were removed, by key."""
+    """All builds, oldest first."""
 
     def __init__(self, reader: LogReader) -> None:
         builds: dict[str, _Build] = {}
-        self.gone: dict[str, str] = {}
+        lost: dict[str, str] = {}
         key_of: dict[str, str] = {}
         for recorded in reader.events(kinds=("build", "build_cache")):
             match recorded.event:
@@ -63,12 +79,18 @@ class _History:
                     builds[recorded.key] = _Build(recorded.key, event.names, event.at)
                 case BuildFilesChanged() as event:
                     builds[recorded.key].changed.append(event.files)
+                case BuildStepStarted() as event:
+                    builds[recorded.key].lost[event.key] = lost.get(event.key, "")
+                    lost[event.key] = f"it failed or was interrupted in build {recorded.key[:12]}"
+                case BuildFailed(error=error) | BuildCancelled(why=error):
+                    builds[recorded.key].error = error
                 case BuildStepDone() as event:
                     builds[recorded.key].steps.append((event.step, event.found or bool(event.step.made_at)))
-                    self.gone.pop(event.step.key, None)
+                    lost.pop(event.step.key, None)
                     key_of |= dict.fromkeys(event.step.parts, event.step.key)
                 case ResultsDiscarded() as event:
-                    self.gone |= {key_of[part]: event.why for part in event.parts if part in key_of}
+                    why = f"its result was removed: {event.why} (by {recorded.cause.actor}, @{recorded.position})"
+                    lost |= {key_of[part]: why for part in event.parts if part in key_of}
         self.builds = list(builds.values())
 
     def find(self, word: str) -> int:
@@ -76,7 +98,7 @@ class _History:
         for index in range(len(self.builds) - 1, -1, -1):
             build = self.builds[index]
             names = {*build.names, *(name.removesuffix(":latest") for name in build.names)}
-            if build.steps and (build.build_id.startswith(word) or word in names):
+            if (build.steps or build.error) and (build.build_id.startswith(word) or word in names):
                 return index
         raise NotFoundError(f"the log has no build {word!r} with steps" if word else "the log has no build with steps")
 
@@ -86,7 +108,8 @@ def why_rebuilt(reader: LogReader, word: str = "", step: str = "") -> Rebuilt:
     history = _History(reader)
     index = history.find(word)
     build, earlier = history.builds[index], history.builds[:index]
-    done = [one for one, is_found in build.steps if not is_found and step.lower() in one.name.lower()]
+    steps = [(one, is_found) for one, is_found in build.steps if not _text(one).startswith(_LINK)]
+    done = [one for one, is_found in steps if not is_found and step.lower() in one.name.lower()]
     if step and not done:
         found = next((one for one, _ in build.steps if step.lower() in one.name.lower()), None)
         raise NotFoundError(f"{found.name} was not done again" if found else f"the build has no step {step!r}")
@@ -94,19 +117,19 @@ def why_rebuilt(reader: LogReader, word: str = "", step: str = "") -> Rebuilt:
         build_id=build.build_id,
         names=build.names,
         at=build.at,
-        done=tuple(
-            Reason(step=one.name, why=_why(one, build, earlier, history.gone), duration_ns=one.duration_ns)
-            for one in done
-        ),
-        found=sum(is_found for _, is_found in build.steps),
+        done=tuple(Reason(step=one.name, why=_why(one, build, earlier), duration_ns=one.duration_ns) for one in done),
+        found=sum(is_found for _, is_found in steps),
+        error=build.error,
     )
 
 
-def _why(step: Step, build: _Build, earlier: Sequence[_Build], gone: dict[str, str]) -> str:
+def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
     if step.run:
         return "--no-cache was given"
+    if build.lost.get(step.key):
+        return build.lost[step.key]
     if any(step.key == one.key for other in earlier for one, _ in other.steps):
-        return f"its result was removed: {gone.get(step.key, 'its files were missing')}"
+        return "its result is gone: its base image was removed, or it was in an imported cache"
     related = [other for other in earlier if set(other.names) & set(build.names)]
     for candidates in (related, earlier):
         before = _last(candidates, lambda one: _text(one) == _text(step))
@@ -156,8 +179,8 @@ def _identities(step: Step) -> Iterator[str]:
 def _files(read: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
     """Return the files that the client sent again and that the step reads. Only names of files that were sent before
     are known."""
-    if "--from=" in step.name:
-        return "the files that it copies have changed"
+    if stage := re.search(r"--from=(\S+)", step.name):
+        return f"what it copies from {stage[1]} has changed: {', '.join(read)}"
     changed = [files for build in since for files in build.changed]
     folders = tuple(path.strip("/") for path in read)
     names = list(dict.fromkeys(name for files in changed for name in files.names if _is_below(name, folders)))

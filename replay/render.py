@@ -243,9 +243,11 @@ def rebuilt(out: Console, told: Rebuilt) -> None:
     out.print(f"[bold]build {told.build_id[:12]}{escape(name)}[/]  [dim]{clock_time(told.at)}[/]")
     for reason in told.done:
         out.print(f"[cyan]{escape(reason.step)}[/]  [dim]{reason.duration_ns / 1e9:.1f}s[/]\n    {escape(reason.why)}")
-    if not told.done:
+    if told.error:
+        out.print(f"It did not finish: {escape(told.error)}")
+    if not (told.done or told.error):
         out.print("Every step was in the cache.")
-    if told.found:
+    elif told.found:
         out.print(f"[dim]{told.found} step{'s were' if told.found != 1 else ' was'} in the cache[/]")
 
 

@@ -126,7 +126,7 @@ def run(checkout: Path, host: str, version: str, report: Path, arguments: list[s
         venv.create(LIBRARIES, with_pip=True)
         wanted = ["docker[ssh,websockets]", "pytest", "pytest-timeout"]
         subprocess.run([python, "-m", "pip", "install", "--quiet", *wanted], check=True)
-    chosen = [word for word in arguments if not word.startswith("-") and word in CONTAINERS + OTHERS + SWARM]
+    chosen = [word for word in arguments if not word.startswith("-") and word.endswith("_test")]
     rest = [word for word in arguments if word not in chosen]
     modules = [f"tests/integration/{name}.py" for name in chosen or CONTAINERS + OTHERS + SWARM]
     command = [python, "-m", "pytest", f"--timeout={TEST_S}", "-q", f"--junitxml={report.resolve()}", *modules, *rest]

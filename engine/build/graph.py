@@ -35,6 +35,8 @@ from engine.build.operations import (
 from engine.build.wire import Message
 
 VERTICES_MAX = 100_000
+MOUNTS_MAX = 1_000
+"""Of one vertex; also of its file actions, and of its inputs."""
 NAME_LENGTH_MAX = 4_096
 CUSTOM_NAME = "llb.customname"
 
@@ -252,6 +254,8 @@ def _checked(digest: Digest, op: Op, encoded: bytes) -> Vertex:
         raise Rejected(Reason.NOT_IMPLEMENTED, "passthrough operations are not supported")
     if operation is None:
         raise _invalid("invalid nil op")
+    if len(op.inputs) > MOUNTS_MAX:
+        raise _invalid(f"invalid op with more than {MOUNTS_MAX} inputs")
     for number, one in enumerate(op.inputs):
         if one.index < 0:
             raise _invalid(f"invalid input {number} output index {one.index}")
@@ -295,6 +299,8 @@ def _check_exec(operation: Exec) -> None:
 
 
 def _check_outputs(numbers: Sequence[int]) -> None:
+    if len(numbers) > MOUNTS_MAX:
+        raise _invalid(f"invalid op with more than {MOUNTS_MAX} mounts or actions")
     for number in numbers:
         if not NONE <= number < len(numbers):
             raise _invalid(f"invalid output index {number}")

@@ -60,6 +60,9 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, order=True):
     exclude: tuple[str, ...] = ()
 
 
+_Marks = Mapping[int, Mapping[Selection, str]]
+
+
 class Reading(msgspec.Struct, frozen=True, kw_only=True):
     """What a step reads of an input; without selections it is the whole result, identified by its identity."""
 
@@ -111,10 +114,11 @@ def recipe(vertex: Vertex) -> Recipe:
     readings = [Reading()] * len(vertex.inputs)
     if isinstance(operation, Exec):
         selected = _read_by_mounts(operation.mounts)
-        operation = _exec(operation, selected)
+        operation = _exec(operation, _marks(selected))
     elif isinstance(operation, File):
         selected = _read_by_actions(operation.actions, len(vertex.inputs))
-        operation = File(actions=tuple(_action(one, selected) for one in operation.actions))
+        marks = _marks(selected)
+        operation = File(actions=tuple(_action(one, marks) for one in operation.actions))
     else:
         selected = {}
     for index, selections in selected.items():
@@ -133,6 +137,15 @@ def settings(vertex: Vertex) -> dict[str, str]:
     values |= {"its user": process.user, "its directory": process.cwd, "its platform": str(vertex.platform)}
     values[COMMAND] = str(process.args)
     return {name: _digest(name, value)[-4:] for name, value in values.items()}
+
+
+def _marks(selected: Mapping[int, tuple[Selection, ...]]) -> _Marks:
+    """Return what stands for each selection in the operation. Its path does not count, but the key must say which of an
+    input's digests goes to which place."""
+    return {
+        index: {one: f"{number}/" if len(selections) > 1 else "" for number, one in enumerate(selections)}
+        for index, selections in selected.items()
+    }
 
 
 def _digest(*parts: str) -> str:
@@ -167,7 +180,7 @@ def _read_by_mounts(mounts: Sequence[Mount]) -> Mapping[int, tuple[Selection, ..
     }
 
 
-def _exec(operation: Exec, selected: Mapping[int, object]) -> Exec:
+def _exec(operation: Exec, selected: _Marks) -> Exec:
     """Return the operation without host addresses, proxies, the cgroup, and the folder of a cache mount."""
     process = operation.process
     assert process is not None
@@ -178,7 +191,9 @@ def _exec(operation: Exec, selected: Mapping[int, object]) -> Exec:
         if mount.type == MountType.CACHE:
             mount = replace(mount, cache=CacheOptions())
         if mount.input in selected:
-            mount = replace(mount, selector="")
+            mount = replace(
+                mount, selector=selected[mount.input][Selection(path=mount.selector or "/", follow_symlink=True)]
+            )
         mounts.append(mount)
     return replace(operation, process=process, mounts=tuple(mounts))
 
@@ -219,8 +234,9 @@ def _looked_up(action: FileAction) -> Iterator[tuple[int, str]]:
             yield user.by_name.input, path
 
 
-def _action(action: FileAction, selected: Mapping[int, object]) -> FileAction:
+def _action(action: FileAction, selected: _Marks) -> FileAction:
     """Only a file's name counts, not its path in the source."""
     if action.copy is None or action.secondary_input not in selected:
         return action
-    return replace(action, copy=replace(action.copy, src=action.copy.src.rpartition("/")[2], required=()))
+    mark = selected[action.secondary_input][next(_copied(action.copy))]
+    return replace(action, copy=replace(action.copy, src=mark + action.copy.src.rpartition("/")[2], required=()))

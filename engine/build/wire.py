@@ -146,7 +146,14 @@ def _decode(body: bytes, kind: type[M], budget: Budget, depth: int) -> M:
             values.setdefault(field.name, []).append(_value(field, raw, budget, depth))
         else:
             values[field.name] = _value(field, raw, budget, depth)
-    return kind(**{name: tuple(value) if isinstance(value, list) else value for name, value in values.items()})
+    return kind(**{name: _settled(value) for name, value in values.items()})
+
+
+def _settled(value: object) -> object:
+    """Maps are sorted, because Go sends their entries in a random order."""
+    if isinstance(value, dict):
+        return {key: value[key] for key in sorted(value)}
+    return tuple(value) if isinstance(value, list) else value
 
 
 def _value(field: _Field, raw: Any, budget: Budget, depth: int) -> Any:

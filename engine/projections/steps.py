@@ -51,6 +51,10 @@ class Steps:
         elif isinstance(event, ResultsDiscarded):
             for part in event.parts:
                 self._kept.pop(self._by_part.pop(part, ""), None)
+            gone = set(event.parts)
+            for step in [kept.step for kept in self._kept.values() if not kept.step.parts]:  # merges
+                if not all(map(gone.isdisjoint, step.outputs)):
+                    del self._kept[step.key]
         elif isinstance(event, BuildFinished | BuildFailed | BuildCancelled):
             keys = frozenset(self._of_build.pop(recorded.key, ()))
             if isinstance(event, BuildFinished):

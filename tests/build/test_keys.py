@@ -115,3 +115,14 @@ def test_a_step_that_ran_again_has_another_identity() -> None:
     key = Key("sha256:k")
     assert identity(key, 0) == identity(key, 0)
     assert len({identity(key, 0), identity(key, 1), identity(key, 0, "run 7")}) == 3
+
+
+def test_it_counts_which_file_goes_to_which_place() -> None:
+    def operations(*sources: str) -> set[str]:
+        pairs = list(zip(sources, ("/x", "/y"), strict=True))
+        mounts = tuple(Mount(selector=source, dest=dest, readonly=True, output=NONE) for source, dest in pairs)
+        actions = tuple(FileAction(input=NONE, copy=Copy(src=source, dest=dest)) for source, dest in pairs)
+        both = (Exec(process=Process(), mounts=mounts), File(actions=actions))
+        return {recipe(vertex(one, [Input()])).operation for one in both}
+
+    assert operations("/a/f", "/b/f").isdisjoint(operations("/b/f", "/a/f"))

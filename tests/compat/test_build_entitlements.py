@@ -10,6 +10,7 @@ import pytest
 from tests.compat.test_build import write
 from tests.support.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
+from tests.support.images import layer_of
 
 pytestmark = pytest.mark.root
 INSECURE = "# syntax=docker/dockerfile:1-labs\nFROM busybox\nRUN --security=insecure grep CapEff /proc/self/status\n"
@@ -44,3 +45,9 @@ def test_the_hosts_network_is_the_clients_to_allow(engine: Engine, tmp_path: Pat
     assert "network.host is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr
     engine.cli("build", "--network", "host", "-t", "hosts", str(tmp_path))
     assert "docker0" in engine.out("run", "--rm", "hosts", "cat", "/links")
+    assert "network.host is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr, (
+        "though it is cached"
+    )
+    context = layer_of({"Dockerfile": (tmp_path / "Dockerfile").read_bytes()})
+    assert b"network.host is not allowed" in engine.request("POST", "/build", context)[1]
+    assert b"Successfully built" in engine.request("POST", "/build?networkmode=host", context)[1]

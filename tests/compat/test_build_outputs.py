@@ -35,7 +35,7 @@ STAGES = """FROM busybox AS make
 COPY source /
 RUN cat source /proc/sys/kernel/random/uuid > /made && rm /bin/vi
 FROM busybox
-COPY early /
+COPY --link early /
 COPY --from=make /made /
 RUN rm /bin/vi
 """

@@ -113,6 +113,8 @@ async def be_the_frontend(connection: socket.socket) -> None:
             (run("true", security=op.Security.INSECURE), "security.insecure is not allowed"),
             (run("true", network=op.Network.HOST), "network.host is not allowed"),
             (file(run("mknod /device c 1 3"), "/device", b"to the host"), "not a regular file"),
+            (step(op.Source(identifier="git://a/b", attributes={"git.fullurl": "/"})), "transport 'file' not allowed"),
+            (step(op.File(actions=(op.FileAction(rm=op.Remove()),) * 1001), BUSYBOX), "more than 1000"),
             (Output(BUSYBOX.step, 7), "invalid output index 7"),
         ):
             with pytest.raises(Status, match=words):

@@ -258,3 +258,28 @@ def test_an_image_is_pushed_as_it_is_built_and_serves_as_a_cache(engine: Engine,
         engine.post("/build/prune?all=1")
         assert "CACHED" in build(engine, folder, "--cache-from", name)
         assert engine.out("run", "--rm", name, "cat", "/f") == "built"
+
+
+def test_labels_are_sorted_so_that_the_image_stays_the_same(engine: Engine, tmp_path: Path) -> None:
+    """BLD-07: the client sends them in a random order. Compose would create its containers again."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nLABEL z=1"})
+    build(engine, tmp_path, "-t", "labelled", *(f"--label={name}=1" for name in "abcdefghijk"))
+    (config,) = engine.data_root.glob(f"content/**/{engine.json('/images/labelled/json')['Id'][7:]}")
+    assert "".join(json.loads(config.read_text())["config"]["Labels"]) == "abcdefghijkz"
+
+
+def test_replay_names_a_prune_and_a_failure(engine: Engine, tmp_path: Path) -> None:
+    """WIN-24, BLD-13: the prune also removes what `--link` has merged."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY --link . /\nRUN --mount=type=secret,id=HOME,required true"})
+    build(engine, tmp_path, check=False)
+    assert "secret HOME: not found" in engine.replay("why-rebuilt").stdout
+    engine.wait_for(lambda: engine.post("/build/prune?all=1") and not any(engine.data_root.glob("builds/*/diff")))
+    build(engine, tmp_path, "--secret", "id=HOME,env=PATH")
+    copy, run = (one["why"] for one in json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"])
+    assert copy.startswith("its result was removed: a prune") and run.startswith("it failed or was interrupted")
+
+
+def test_errors_name_what_hides_a_file_or_an_image(engine: Engine, tmp_path: Path) -> None:
+    write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f /", "f": "", ".dockerignore": "f"})
+    assert '"/f": not found (.dockerignore excludes it)' in build(engine, tmp_path, check=False)
+    assert "the local image has no linux/s390x" in build(engine, tmp_path, "--platform=linux/s390x", check=False)

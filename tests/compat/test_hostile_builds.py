@@ -202,3 +202,18 @@ def test_a_client_may_leave_at_any_moment(engine: Engine, tmp_path: Path, buildk
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(client.pid, signal.SIGKILL)
     settled_without_leaks(engine, besides=TRASH)
+
+
+def test_a_cache_mount_that_starts_from_a_link_stays_in_its_tree(engine: Engine, tmp_path: Path, victim: Path) -> None:
+    said = build(engine, tmp_path / "context", f"""FROM busybox AS links
+RUN ln -s {victim} /link && mkdir -p {victim} && echo of the stage > {victim}/secret
+FROM busybox
+RUN --mount=type=cache,id=linked,from=links,source=/link,target=/c tr a-z A-Z < /c/secret; echo > /c/new
+""")  # fmt: skip
+    assert "OF THE STAGE" in said and untouched(victim)
+
+
+def test_a_secret_cannot_be_written_and_a_lock_is_taken_once(engine: Engine, tmp_path: Path) -> None:
+    locks = " ".join(f"--mount=type=cache,id=one,sharing=locked,target=/{name}" for name in "ab")
+    dockerfile = f"RUN {locks} --mount=type=secret,id=s ! tee /run/secrets/s < /etc/passwd\n"
+    assert "Read-only file system" in build(engine, tmp_path, dockerfile, "--secret", "id=s,env=PATH")

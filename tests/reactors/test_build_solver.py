@@ -12,7 +12,8 @@ from trio.testing import MockClock
 from engine.reactors.build.results import Result
 from engine.reactors.build.solver import Failed, Solver
 
-STEP: Any = SimpleNamespace(key="k" * 20)
+STEP: Any = SimpleNamespace(key="k" * 20, run="")
+TASK: Any = SimpleNamespace(inputs=(), instead=None)
 VERTEX: Any = SimpleNamespace(digest="sha256:" + "1" * 64, inputs=(), operation=None)
 CONTEXT: Any = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0))
 
@@ -42,8 +43,8 @@ async def test_a_build_that_is_repeated_right_after_its_cancellation_works(autoj
         tried = solver(nursery)
         tried._execute_step = perform
         with trio.move_on_after(0.1):
-            await tried._join_run(build("first"), VERTEX, STEP, None)
-        assert await tried._join_run(build("second"), VERTEX, STEP, None) == Result(outputs=())
+            await tried._join_run(build("first"), VERTEX, STEP, TASK)
+        assert await tried._join_run(build("second"), VERTEX, STEP, TASK) == Result(outputs=())
 
 
 async def test_an_unexpected_error_ends_each_request_for_the_step(
@@ -64,3 +65,27 @@ async def test_an_unexpected_error_ends_each_request_for_the_step(
         for _ in range(2):
             with trio.fail_after(1), pytest.raises(Failed, match="out of the blue"):
                 await tried.solve(wanted, graph)
+
+
+@pytest.mark.parametrize(("inputs", "starters"), [((), ["first"]), ((("other context",),), ["first", "second"])])
+async def test_a_shared_step_outlives_its_starter_only_with_its_inputs(
+    autojump_clock: MockClock, inputs: Any, starters: list[str]
+) -> None:
+    started = []
+
+    async def perform(run: Any, build: Any, *_: Any) -> Result:
+        started.append(build.build_id)
+        await trio.sleep(10)
+        return Result(outputs=())
+
+    async def leave_early() -> None:
+        with trio.move_on_after(2):
+            await tried._join_run(build("first"), VERTEX, STEP, TASK)
+
+    async with trio.open_nursery() as nursery:
+        tried = solver(nursery)
+        tried._execute_step = perform
+        nursery.start_soon(leave_early)
+        await trio.sleep(1)
+        await tried._join_run(build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, instead=None))
+    assert started == starters

@@ -330,7 +330,7 @@ def results_of_steps(events: Iterable[Recorded]) -> set[str]:
         elif isinstance(recorded.event, ResultsDiscarded):
             gone = set(recorded.event.parts)
             kept = {key: step for key, step in kept.items() if gone.isdisjoint(step.parts)}
-    return {part for step in kept.values() for tree in (step.parts, *step.outputs) for part in tree}
+    return {part for step in kept.values() if step.parts for tree in (step.parts, *step.outputs) for part in tree}
 
 
 def _exec_root(engine: Engine, world: World) -> Iterator[str]:

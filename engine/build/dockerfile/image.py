@@ -122,7 +122,7 @@ class ImageDraft:
             "Cmd": self.command,
             "Volumes": {path: {} for path in sorted(self.volumes)},
             "WorkingDir": self.directory,
-            "Labels": self.labels,
+            "Labels": dict(sorted((self.labels or {}).items())),
             "StopSignal": self.stop_signal,
             "ArgsEscaped": self.args_escaped,
             "Healthcheck": self.health,

@@ -111,7 +111,7 @@ class _Git:
 
     async def run(self, *arguments: str) -> str:
         """Run git and return its output. Raises PortError with git's error message."""
-        command = ("git", "-c", "protocol.file.allow=user", *arguments)
+        command = ("git", *arguments)
         try:
             async with trio.open_nursery() as nursery:
                 process = await nursery.start(
@@ -132,6 +132,7 @@ class _Git:
         return output[0]
 
     def _environment(self) -> dict[str, str]:
+        """With `-i`, ssh does not try the keys of the host's root, but only the client's agent."""
         unchecked = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
         proxies = [name for each in _PROXIES for name in (each, each.upper())]
         settings = {"http.lowSpeedLimit": "1000", "http.lowSpeedTime": str(SILENCE_S), "safe.directory": "*"}
@@ -144,8 +145,9 @@ class _Git:
             "HOME": "/dev/null",
             "GIT_CONFIG_NOSYSTEM": "1",
             "GIT_CONFIG_GLOBAL": "/dev/null",
+            "GIT_ALLOW_PROTOCOL": "http:https:ssh:git",  # not the repositories of the host
             "GIT_TERMINAL_PROMPT": "0",
-            "GIT_SSH_COMMAND": f"ssh -F /dev/null -o ConnectTimeout={SILENCE_S} {unchecked}",
+            "GIT_SSH_COMMAND": f"ssh -F /dev/null -i /dev/null -o ConnectTimeout={SILENCE_S} {unchecked}",
             "GIT_CONFIG_COUNT": str(len(settings)),
             **{name: os.environ[name] for name in proxies if name in os.environ},
         }

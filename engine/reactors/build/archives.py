@@ -6,7 +6,7 @@ daemon/builder/dockerfile/builder.go, daemon/builder/remotecontext/detect.go.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 
 import trio
 
@@ -22,10 +22,9 @@ from engine.reactors.build.exporters import Product
 from engine.reactors.build.results import Build, Settings
 from engine.reactors.build.service import Builds
 from engine.reactors.build.solver import Failed
-from engine.reactors.build.steps import HOST_NETWORK, StepFailed
+from engine.reactors.build.steps import HOST_NETWORK, StepFailed, entitlements_of
 from engine.reactors.build.transcript import instructions, transcript
-
-Emit = Callable[[object], Awaitable[None]]
+from engine.reactors.images.layers import Emit
 
 
 async def build_archive(
@@ -36,7 +35,7 @@ async def build_archive(
         network=wish.network,
         pull=wish.pull,
         cache_from=_cache_from(builds, wish),
-        entitlements=frozenset((HOST_NETWORK,)),
+        entitlements=entitlements_of([HOST_NETWORK] * (wish.network == "host"), builds.config),
         credentials=wish.credentials,
         platform=builds.host,
     )
@@ -50,7 +49,7 @@ async def build_archive(
         ]
         await CacheTransfers(builds, build).load(imports)
         if not wish.remote:
-            part = build.new_part(builds.new_id())
+            part = build.temporary_part(builds.new_id())
             await builds.trees.receive(part, context)
             build.contexts = {"context": (part,), "dockerfile": (part,)}
             await _check_dockerfile(builds, part, wish.options["filename"])

@@ -28,7 +28,7 @@ from engine.build.dockerfile.interface import (
 )
 from engine.build.frontend_results import refs_of, result_of
 from engine.build.graph import Graph, to_definition
-from engine.build.operations import Platform, Source
+from engine.build.operations import Exec, Platform, Source
 from engine.build.outputs import attestations_of, invalid
 from engine.build.programs import SPDX, scan
 from engine.build.wire import encode
@@ -83,9 +83,10 @@ GRAPH_CAPABILITIES = (
 
 
 class Bridge:
-    """inputs: graphs by name, for the caller."""
+    """inputs: graphs by name, for the caller. is_image: the caller is a frontend's image, and not the client."""
 
-    def __init__(self, builds: Builds, build: Build, inputs: Mapping[str, bytes]) -> None:
+    def __init__(self, builds: Builds, build: Build, inputs: Mapping[str, bytes], *, is_image: bool = False) -> None:
+        self._is_image = is_image
         self._builds = builds
         self._build = build
         self._inputs = inputs
@@ -152,7 +153,7 @@ class Bridge:
             raise invalid("invalid nil input definition to definition op")
         graphs = {name: await read_graph(body) for name, body in inputs.items()}
         request = Request(options=options, session=build.session, platform=self._builds.host, inputs=graphs)
-        if not build.frontends:
+        if not self._is_image:
             build.frontend, build.options = frontend, options
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import([m.Exporter(type="registry", attributes={"ref": name}) for name in names])
@@ -170,16 +171,16 @@ class Bridge:
         return replace(result_of(outcome, self._refer), attestations=attestations)
 
     async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> m.Result:
-        if self._build.frontends >= FRONTENDS_MAX:
+        if self._build.running_frontends >= FRONTENDS_MAX:
             raise invalid(f"more than {FRONTENDS_MAX} frontends run at once")
-        inner = Bridge(self._builds, self._build, inputs)
+        inner = Bridge(self._builds, self._build, inputs, is_image=True)
         inner._is_open.set()
         serve = grpc.server(dict.fromkeys(METHODS, inner.answer), status_of)
-        self._build.frontends += 1
+        self._build.running_frontends += 1
         try:
             exit_code = await run_frontend(self._builds, self._build, request, serve)
         finally:
-            self._build.frontends -= 1
+            self._build.running_frontends -= 1
         result = _returned(said) if (said := inner._returned.settled) else None
         if exit_code or result is None:
             words = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
@@ -189,13 +190,17 @@ class Bridge:
 
     async def _import(self, places: Sequence[m.Exporter]) -> None:
         """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
-        if not self._build.frontends:
+        if not self._is_image:
             await CacheTransfers(self._builds, self._build).load(places)
 
     def _refer(self, graph: Graph) -> m.Ref:
         """Return a reference with which the caller can name the result of a graph."""
         if graph.result is None:
             return m.Ref()
+        processes = (one.operation.process for one in graph.vertices.values() if isinstance(one.operation, Exec))
+        allowed = ("", self._build.options.get("cgroup-parent", ""))
+        if self._is_image and any(one and one.cgroup_parent not in allowed for one in processes):
+            raise Rejected(Reason.FORBIDDEN, "only the client may choose a cgroup parent")
         ref = m.Ref(id=self._builds.new_id(), definition=to_definition(graph))
         self._build.graph_bytes += len(ref.definition) + _VERTEX_BYTES * len(graph.vertices)
         if self._build.graph_bytes > GRAPH_BYTES_MAX:

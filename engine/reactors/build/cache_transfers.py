@@ -44,7 +44,7 @@ def check_cache_output(output: CacheOutput) -> None:
 
 
 class CacheTransfers:
-    """Of one build."""
+    """Imports and exports the caches of one build."""
 
     def __init__(self, builds: Builds, build: Build) -> None:
         self._builds = builds
@@ -71,8 +71,8 @@ class CacheTransfers:
         for place in places:
             given = place.attributes
             name = given.get("ref") or f"{place.type}:{given.get('digest') or given.get('scope', '')}"
-            if name not in self._build.caches:
-                self._build.caches.add(name)
+            if repr(place) not in self._build.caches:
+                self._build.caches.add(repr(place))
                 with suppress(Rejected, PortError):
                     async with self._build.showing(f"importing cache manifest from {name}", self._builds.clock):
                         await self._load(place)
@@ -111,10 +111,10 @@ class CacheTransfers:
                 f"exporting cache to {PLACES[output.place.type]}", self._builds.clock
             ) as shown:
                 store = await self._store(output.place)
-                with shown.part("sending cache export"):
+                with shown.action("sending cache export"):
                     body = await self._send(store, output, products)
                 manifest = descriptor_of(body, OCI_MANIFEST)
-                with shown.part(f"writing cache image manifest {manifest.digest}"):
+                with shown.action(f"writing cache image manifest {manifest.digest}"):
                     await store.publish(manifest, body)
             if output.place.type == "local":
                 return {"cache.manifest": msgspec.json.encode(descriptor(manifest)).decode()}

@@ -45,7 +45,7 @@ class Control:
         self._builds = builds
         self._progress: dict[str, Progress] = {}
         self._bridges: dict[str, Bridge] = {}
-        """Both of running builds, by reference."""
+        """The progress and the bridge of each running build, by its reference."""
         self._changed = trio.Event()
 
     async def serve(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
@@ -191,7 +191,7 @@ class Control:
             max_used=asked.max_used_space,
             min_free=asked.min_free_space,
         )
-        for record in await self._builds.cache.prune(wanted, "a prune of the cache of builds", cause):
+        for record in await self._builds.prune(wanted, cause):
             await call.send(encode(_usage(record)))
 
 

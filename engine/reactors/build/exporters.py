@@ -20,13 +20,14 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.layers import chain_id
 from engine.aggregates.values.manifest import ImageConfig, parse_image_config
 from engine.aggregates.values.reference import Reference
+from engine.aggregates.values.rfc3339 import NS
 from engine.build.cache_format import FIELD, CachedStep
 from engine.build.dockerfile.interface import BuiltImage
 from engine.drivers.ports.build_trees import Part, Tree, is_layer
 from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import Fault, PortError
 from engine.reactors.base import ReactorContext
-from engine.reactors.build.image_document import NS, Made, with_layers
+from engine.reactors.build.image_document import Made, with_layers
 from engine.reactors.build.results import Build, together
 from engine.reactors.build.stores import Content
 from engine.reactors.images.additions import Additions
@@ -66,9 +67,9 @@ class Exporters:
     ) -> ImageID:
         """Add an image without a manifest, with these names. is_last: the build ends with it."""
         async with build.showing("exporting to image", self._context.clock) as shown:
-            with shown.part("exporting layers"):
-                add = await self.stacked(build, await self.packed(build, product))
-            with shown.part(f"writing image {add.image_id}"):
+            with shown.action("exporting layers"):
+                add = await self.stacked(build, await self.pack_image(build, product))
+            with shown.action(f"writing image {add.image_id}"):
                 build.images.append(add.image_id)
                 done = ReportBuildFinished(build_id=build.build_id, at=add.at, images=tuple(build.images))
                 await self._additions.add(add, cause=build.cause, names=names, also=(done,) if is_last else ())
@@ -108,7 +109,7 @@ class Exporters:
         build.layers[own] = ImageLayer(diff_id=packed.diff_id, chain_id=own, blob=packed.blob, size=stored.size)
         return build.layers[own]
 
-    async def packed(self, build: Build, product: Product) -> Packed:
+    async def pack_image(self, build: Build, product: Product) -> Packed:
         """Write the blobs of a product's image."""
         image = product.image
         own = await self.pack(build, product.tree, product.latest_s)

@@ -22,7 +22,7 @@ async def write_files(builds: Builds, build: Build, output: Output, built: Built
     """Raises Rejected or PortError."""
     is_folder = output.kind == "local"
     async with build.showing(f"exporting to client {'directory' if is_folder else 'tarball'}", builds.clock) as shown:
-        with shown.part("copying files" if is_folder else "sending tarball"):
+        with shown.action("copying files" if is_folder else "sending tarball"):
             tree = await _arranged(builds, build, output, built)
             if is_folder:
                 await builds.sessions.send_tree(build, tree, output.number)
@@ -57,6 +57,6 @@ async def _arranged(builds: Builds, build: Build, output: Output, built: Built) 
             path = f"{folder}{stem}.{platform}{extension}" if is_mixed else f"{folder}{stem}{extension}"
             file = MakeFile(path=path, mode=0o600, data=one.about(files), timestamp=time)
             actions.append(FileAction(input=NONE, secondary_input=NONE, mkfile=file))
-    part = build.new_part(builds.new_id())
+    part = build.temporary_part(builds.new_id())
     await builds.trees.edit(part, (), actions, [product.tree for product in built.products])
     return (part,)

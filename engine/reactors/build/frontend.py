@@ -78,8 +78,7 @@ class Frontend:
                 reply, failure = await self._answer(build, outcome), None
             except (Rejected, PortError) as error:
                 failure = error if isinstance(error, Rejected) else Rejected(Reason.SYSTEM, error.message)
-            if isinstance(outcome, ReadFiles) and isinstance(reply, Mapping):
-                is_long = is_long or sum(map(len, reply.values())) > _AT_ONCE_BYTES_MAX
+            is_long = is_long or _may_take_long(reply)
 
     async def _answer(self, build: Build, question: Question) -> object:
         match question:
@@ -118,3 +117,11 @@ class Frontend:
             return await self._solver.solve(build, graph)
         except Failed as failed:
             raise failed.error from failed
+
+
+def _may_take_long(reply: object) -> bool:
+    """Whether files or configurations are large, or have variables, whose values can grow with each line."""
+    texts: list[bytes] = list(reply.values()) if isinstance(reply, Mapping) else []
+    if isinstance(reply, list):
+        texts = [one.config for one in reply if isinstance(one, ResolvedImage)]
+    return sum(map(len, texts)) > _AT_ONCE_BYTES_MAX or any(b"$" in text or b"\\u0024" in text for text in texts)

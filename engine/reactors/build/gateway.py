@@ -16,7 +16,7 @@ from engine.build.manifests import platform_json
 from engine.build.outputs import flag
 from engine.build.programs import Program, find_program
 from engine.http2.connection import Connection, Serve
-from engine.reactors.build.processes import NONE, Run
+from engine.reactors.build.processes import NO_NETWORK, Run
 from engine.reactors.build.results import Build
 from engine.reactors.build.service import Builds
 from engine.reactors.build.steps import SHM_BYTES, bind_mount
@@ -34,7 +34,7 @@ async def run_frontend(builds: Builds, build: Build, request: Request, serve: Se
     program = await builds.frontend.answer(build, find_program(request, source))
     _check_capabilities(program, request)
     tree = await builds.solver.solve(build, program.graph)
-    part, files = build.new_part(builds.new_id()), build.new_part(builds.new_id())
+    part, files = build.temporary_part(builds.new_id()), build.temporary_part(builds.new_id())
     await builds.trees.write(files, {"graph": to_definition(program.graph)})
     run = Run(
         step_id=part,
@@ -43,7 +43,7 @@ async def run_frontend(builds: Builds, build: Build, request: Request, serve: Se
         directory=program.config.working_dir or "/",
         user="",
         hostname="",
-        network=NONE if flag(program.config.labels or {}, f"{_LABEL}network.none") else "",
+        network=NO_NETWORK if flag(program.config.labels or {}, f"{_LABEL}network.none") else "",
         rootfs=await builds.trees.begin(part, tree),
         mounts=(bind_mount(f"{builds.trees.directories((files,))[0]}/graph", _OWN_GRAPH, readonly=True),),
         host=HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=SHM_BYTES),

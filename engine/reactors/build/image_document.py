@@ -14,11 +14,10 @@ import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import DiffID
-from engine.aggregates.values.rfc3339 import fixed_time_of
+from engine.aggregates.values.rfc3339 import NS, fixed_time_of
 from engine.build.cache_format import FIELD
 
 COMMENT = "buildkit.exporter.image.v0"
-NS = 1_000_000_000
 
 
 class Made(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,14 +16,13 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command
 from engine.aggregates.image import AddImage, ImageState, RecordCompressedLayer, RecordIndex, with_blobs
 from engine.aggregates.values.descriptor import GZIP, codec_of
-from engine.aggregates.values.rfc3339 import fixed_time_of
+from engine.aggregates.values.rfc3339 import NS, fixed_time_of
 from engine.build.manifests import Attestation, Image, Layout, entry, platform_json
 from engine.build.outputs import STORED, Output
 from engine.drivers.ports.build_trees import is_layer
 from engine.drivers.ports.storage import LoadedLayer, SavedImage, SavedIndex
 from engine.planning.image_requests import PushRequest
 from engine.reactors.build.exporters import Packed, Product
-from engine.reactors.build.image_document import NS
 from engine.reactors.build.results import Build, Shown, together
 from engine.reactors.build.service import Builds
 from engine.reactors.build.stores import ClientStore, closed_after
@@ -67,17 +66,17 @@ class ImageOutput:
             return named | {DIGEST: image_id, CONFIG_DIGEST: image_id}
         title = "exporting to image" if output.kind in STORED else f"exporting to {output.kind} image format"
         async with self._build.showing(title, self._builds.clock) as shown:
-            with shown.part("exporting layers"):
-                packed = [await exporters.packed(self._build, product) for product in products]
+            with shown.action("exporting layers"):
+                packed = [await exporters.pack_image(self._build, product) for product in products]
                 images = [await self._compressed(*each) for each in zip(packed, built.attestations, strict=True)]
             layout = Layout(images, output, is_index=is_index)
-            with shown.part(f"exporting manifest{' list' * is_index} {layout.top.digest}"):
+            with shown.action(f"exporting manifest{' list' * is_index} {layout.top.digest}"):
                 for blob, body in layout.documents.items():
                     await self._builds.content.add(body, blob.media_type, self._build.hold)
             if output.kind in STORED:
                 await self._store(layout, packed, shown)
             else:
-                with shown.part("sending tarball" if output.as_tar else "sending blobs"):
+                with shown.action("sending tarball" if output.as_tar else "sending blobs"):
                     await self._send(layout, packed)
         platform = None if is_index else platform_json(images[0].platform)
         top = msgspec.json.encode(entry(layout.top, annotations=layout.annotations, platform=platform))
@@ -128,7 +127,7 @@ class ImageOutput:
         )
         for name in self._output.names if self._output.push else ():
             request = PushRequest(reference=name, credentials=await self._builds.sources.credentials(build, name))
-            with shown.part(f"pushing manifest for {name}@{layout.top.digest}"):
+            with shown.action(f"pushing manifest for {name}@{layout.top.digest}"):
                 await self._builds.images.push(request, shown.transfer, build.cause, target)
 
     def _commands(self, layout: Layout, number: int, add: AddImage) -> list[Command]:

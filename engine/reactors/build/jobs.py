@@ -143,7 +143,7 @@ class Job:
             body = b"".join(piece.get(path, b"") for piece in pieces)
             found.append(await decoded(body, partial(_attestation, given, file.path, body)))
         if not found:
-            raise invalid("the scanner has written no attestation")
+            raise invalid(f"the {'scanner' if given.predicate_type == SPDX else 'frontend'} has written no attestation")
         return sorted(found, key=lambda one: not one.file.startswith("sbom."))
 
 

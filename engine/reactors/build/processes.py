@@ -36,7 +36,7 @@ from engine.reactors.containers.network_joins import joins
 from engine.reactors.containers.oci_process import ProcessInput, process_spec
 
 DRAIN_S, END_S = 2.0, 10.0
-HOST, NONE = "host", "none"
+HOST, NO_NETWORK = "host", "none"
 HOSTNAME = "buildkitsandbox"
 DEFAULTS = ("PATH=", "HOME=")
 """The default variables of a step; a container also has HOSTNAME."""
@@ -109,7 +109,7 @@ class StepProcesses:
             ),
         )
 
-    def gives_back(self, step_id: str, network: str) -> tuple[Command, ...]:
+    def releases(self, step_id: str, network: str) -> tuple[Command, ...]:
         """Return the commands that release the address, for the transaction of the step's end."""
         found = self._network(network)
         return (ReleaseEndpoint(network_id=found.network_id, container_id=ContainerID(step_id)),) if found else ()
@@ -144,17 +144,17 @@ class StepProcesses:
             self._exits.pop(run.step_id, None)
             with trio.CancelScope(shield=True):
                 discard = partial(self._ports.folders.discard, ContainerID(run.step_id))
-                await self._surely(f"folder {run.step_id}", discard)
+                await self._now_or_later(f"folder {run.step_id}", discard)
 
     async def run_alone(self, run: Run, on_output: OnOutput, cause: Cause) -> Exit:
         """Like `run`, for a process that is no step: its address is allocated and released here."""
-        execute, gives_back = self._context.application.execute, self.gives_back(run.step_id, run.network)
+        execute, releases = self._context.application.execute, self.releases(run.step_id, run.network)
         try:
             await execute(*self.needs(run.step_id, run.network), cause=cause)
             return await self.run(run, on_output)
         finally:
             with trio.CancelScope(shield=True):
-                await self._surely(f"address {run.step_id}", partial(execute, *gives_back, cause=cause))
+                await self._now_or_later(f"address {run.step_id}", partial(execute, *releases, cause=cause))
 
     def host_gateway(self) -> tuple[str, ...]:
         """Return the addresses for which `host-gateway` stands."""
@@ -174,7 +174,7 @@ class StepProcesses:
         while data := await pipes.receive_some(_READ_BYTES):
             on_output(_STDOUT, data)
 
-    async def _surely(self, key: str, work: Callable[[], Awaitable[object]]) -> None:
+    async def _now_or_later(self, key: str, work: Callable[[], Awaitable[object]]) -> None:
         """Run the work now, and repeat it later if it fails. Otherwise only the engine's next start would do it."""
         try:
             await work()
@@ -185,7 +185,7 @@ class StepProcesses:
 
     def _network(self, name: str) -> NetworkState | None:
         """Return the network on which the process has an address; None if it has none."""
-        if name in (HOST, NONE) or name.startswith("container:"):
+        if name in (HOST, NO_NETWORK) or name.startswith("container:"):
             return None
         found = self._context.views.networks.lookup(DEFAULT_NETWORK if name in ("", "default") else name)
         if found is None and name in ("", "default"):
@@ -299,7 +299,7 @@ class StepProcesses:
                     with contextlib.suppress(PortError), trio.move_on_after(END_S):
                         await runtime.signal(step_id, SIGKILL)
                         await self._waiting[step_id].wait()
-                await self._surely(f"process {step_id}", partial(runtime.forget, step_id, launch.run))
+                await self._now_or_later(f"process {step_id}", partial(runtime.forget, step_id, launch.run))
 
 
 def _has_resolver(network: NetworkState | None) -> bool:

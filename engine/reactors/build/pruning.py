@@ -112,13 +112,16 @@ class BuildCache:
         ids = {record.id for record in gone}
         if not ids:
             return
-        steps = [one.step for one in self._context.views.steps.all() if one.step.parts]
+        used = set(self._in_use())  # again, because measuring has taken time
+        steps = [
+            one.step for one in self._context.views.steps.all() if one.step.parts and used.isdisjoint(one.step.parts)
+        ]
         parts = tuple(part for step in steps if step.parts[0][:ID_LENGTH] in ids for part in step.parts)
         if parts:
             discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=parts)
             await self._context.application.execute(discard, cause=cause)
         for mount in await self._trees.cache_mounts():
-            if mount.id[:ID_LENGTH] in ids:
+            if mount.id[:ID_LENGTH] in ids and mount.name not in self._in_use():
                 await self._trees.discard_cache(mount.name)
         await self._sources.forget(part for part in self._sources.used_at if part[:ID_LENGTH] in ids)
         await self.sweep()
@@ -133,7 +136,7 @@ class BuildCache:
             why = "the step below it was run again"
             discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=outdated)
             await self._context.application.execute(discard, cause=CLEANING)
-        kept = [one.step for one in self._context.views.steps.all()]
+        kept = [one.step for one in self._context.views.steps.all() if one.step.parts]  # a merge keeps nothing
         wanted = {part for step in kept for tree in (step.parts, *step.outputs) for part in tree}
         wanted |= self._sources.used_at.keys() | set(self._in_use())
         for part in there:

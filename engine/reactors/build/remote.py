@@ -82,7 +82,7 @@ class RemoteSources:
         return file
 
     async def _save(self, build: Build, source: Source, content: WebContent) -> KeptSource:
-        attributes, part = source.attributes, build.new_part(self._entropy.hex_id())
+        attributes, part = source.attributes, build.temporary_part(self._entropy.hex_id())
         file = NewFile(
             name=_file_name(attributes.get("http.filename") or urlsplit(source.identifier).path),
             mode=_number(attributes, "http.perm") or _DEFAULT_MODE,
@@ -125,7 +125,7 @@ class RemoteSources:
             submodules=attributes.get("git.skipsubmodules") != "true",
             commit_times=attributes.get("git.mtime") == "commit",
         )
-        part = build.new_part(self._entropy.hex_id())
+        part = build.temporary_part(self._entropy.hex_id())
         authorization = await self._authorization(build, url, attributes)
         async with self._agent(build, attributes.get("git.mountsshsock", ""), part) as agent:
             repository = Repository(url=url, authorization=authorization, agent=agent)
@@ -138,7 +138,7 @@ class RemoteSources:
         return await self._folder(build, part, folder) if folder.strip("/") else Result(outputs=((part,),))
 
     async def _folder(self, build: Build, part: str, folder: str) -> Result:
-        inner = build.new_part(self._entropy.hex_id())
+        inner = build.temporary_part(self._entropy.hex_id())
         copy = Copy(src=folder, dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True)
         await self._trees.edit(inner, (), [FileAction(input=NONE, copy=copy)], [(part,)])
         return Result(outputs=((inner,),))

@@ -91,7 +91,7 @@ class Pin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The client's settings besides the graph. network: for steps with their own. pull: ask the registry for existing
+    """The client's settings besides the graph. network: of steps that name none. pull: ask the registry for existing
     images. cache_from: images; only results of their steps may be used; None for all."""
 
     network: str = ""
@@ -113,7 +113,7 @@ class Shown:
         self._layers: dict[str, Transferred] = {}
 
     @contextmanager
-    def part(self, words: str) -> Iterator[None]:
+    def action(self, words: str) -> Iterator[None]:
         """Show an action within it during the block."""
         now = self._clock.now_ns()
         action = Transferred(id=words, vertex=self._digest, started_at=now, at=now)
@@ -125,7 +125,7 @@ class Shown:
     def done(self, actions: Iterable[str]) -> None:
         """Show actions that took no time."""
         for words in actions:
-            with self.part(words):
+            with self.action(words):
                 continue
 
     def write(self, stream: int, data: bytes) -> None:
@@ -157,8 +157,6 @@ class Build:
         """Steps from the cache that are not in the log yet."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
-        self.pulled: set[str] = set()
-        """Images for which the registry was asked, so that it is asked only once."""
         self.resolved: dict[tuple[str, ImagePlatform], ImageID] = {}
         """The image that was pulled for a name and a platform, the same for all stages."""
         self.vertices: dict[Digest, Once[Result]] = {}
@@ -193,7 +191,7 @@ class Build:
         self.frontend = ""
         self.options: Mapping[str, str] = {}
         """Of the frontend that the client has called."""
-        self.frontends = self.graph_bytes = 0
+        self.running_frontends = self.graph_bytes = 0
         """The running images of frontends, and the size of the graphs with references, for their limits."""
 
     @asynccontextmanager
@@ -212,7 +210,7 @@ class Build:
         finally:
             self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
 
-    def new_part(self, part: str) -> str:
+    def temporary_part(self, part: str) -> str:
         """Register a part that is discarded after the build."""
         self.temporary.append(part)
         return part

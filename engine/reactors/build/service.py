@@ -230,7 +230,7 @@ class Builds:
             finished = ReportBuildFinished(build_id=build.build_id, at=now, images=tuple(build.images))
             await self._record(build, finished, is_recorded=is_recorded)
         except BaseException as error:
-            await self._record(build, self._failed(build, error), is_recorded=is_recorded)
+            await self._record(build, self._failed(build, error, scope), is_recorded=is_recorded)
             raise
         finally:
             self._under_way.pop(client_id, None)
@@ -248,9 +248,9 @@ class Builds:
             with trio.CancelScope(shield=True):
                 await self._context.application.execute(command, cause=build.cause)
 
-    def _failed(self, build: Build, error: BaseException) -> ReportBuildFailed:
+    def _failed(self, build: Build, error: BaseException, scope: trio.CancelScope) -> ReportBuildFailed:
         failure = first_failure(error)
-        cancelled = isinstance(failure, trio.Cancelled)
+        cancelled = scope.cancelled_caught or isinstance(failure, trio.Cancelled)
         words = "cancelled by the client" if cancelled else str(failure) or type(failure).__name__
         return ReportBuildFailed(
             build_id=build.build_id,

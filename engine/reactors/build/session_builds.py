@@ -8,7 +8,7 @@ Source: moby daemon/internal/builder-next/builder.go, daemon/server/router/build
 from __future__ import annotations
 
 import base64
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 
 import trio
 
@@ -27,8 +27,8 @@ from engine.reactors.build.service import Builds
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.statuses import status_response
 from engine.reactors.build.steps import HOST_NETWORK, entitlements_of
+from engine.reactors.images.layers import Emit
 
-Emit = Callable[[object], Awaitable[None]]
 UPLOAD_S = 30.0
 """How long a build and the request with its context wait for each other."""
 
@@ -88,7 +88,7 @@ class SessionBuilds:
             if wish.build_id not in self._uploads:
                 raise Rejected(Reason.INVALID, "the context of the build was not uploaded")
             body, is_read = self._uploads.pop(wish.build_id)
-        part = build.new_part(self._builds.new_id())
+        part = build.temporary_part(self._builds.new_id())
         try:
             await self._builds.trees.receive(part, body)
         finally:

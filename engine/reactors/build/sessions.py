@@ -1,8 +1,7 @@
 """Sessions: the files, credentials, secrets and ssh agents that a BuildKit client provides while it builds.
 
-In a session the roles are reversed: the client is the gRPC server, and the engine calls it. Owns the connected clients,
-the calls, and the latest build contexts, so that the next transfer contains only changed files. Source: moby/buildkit
-session/.
+In a session the roles are reversed: the client is the gRPC server, and the engine calls it. Owns the connected clients
+and the calls. Source: moby/buildkit session/.
 """
 
 from __future__ import annotations
@@ -37,6 +36,7 @@ from engine.reactors.build.results import Build, Result
 M = TypeVar("M", bound=Message)
 ARRIVAL_S = 5.0
 """How long a build waits for its session, because both start at the same time."""
+AGENT_CONNECTIONS_MAX = 64
 LAST_WORDS_S = 0.5
 """How long an ssh agent is still served after the process has ended."""
 SECRET_BYTES_MAX = 500 << 10
@@ -200,6 +200,9 @@ class Sessions:
                     with accepting:
                         while True:
                             client, _ = await listening.accept()
+                            if len(nursery.child_tasks) > AGENT_CONNECTIONS_MAX:
+                                client.close()
+                                continue
                             nursery.start_soon(_forward, session, agent_id, trio.SocketStream(client), name="ssh agent")
 
                 nursery.start_soon(accept, name="ssh agents")
@@ -217,9 +220,9 @@ class Sessions:
         assert isinstance(source, Source), "only sources are received"
         session = await self.get(source.attributes.get("local.session") or build.session)
         fields = {
-            "include-patterns": _listed(source, "local.includepattern"),
-            "exclude-patterns": _listed(source, "local.excludepatterns"),
-            "followpaths": _listed(source, "local.followpaths"),
+            "include-patterns": listed(source, "local.includepattern"),
+            "exclude-patterns": listed(source, "local.excludepatterns"),
+            "followpaths": listed(source, "local.followpaths"),
         }
         hint = source.attributes.get("local.sharedkeyhint", name)
         key = "\0".join((session.shared_key or session.id, hint, name, msgspec.json.encode(fields).decode()))
@@ -304,21 +307,26 @@ def _short(text: str) -> str:
 
 async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -> None:
     """Forward one connection to the agent. An error ends only that connection."""
+    broken = (Gone, grpc.Status, PortError, trio.BrokenResourceError, trio.ClosedResourceError)
+
+    async def answer() -> None:
+        with suppress(*broken):
+            async for message in grpc.Messages(stream):
+                await client.send_all(answered(message, m.Data).data)
+        nursery.cancel_scope.cancel()
+
     async with client:
-        with suppress(Gone, grpc.Status, trio.BrokenResourceError, trio.ClosedResourceError):
-            stream = session.caller.open(_FORWARD_AGENT, grpc.strings((agent_id,), "buildkit.ssh.id"))
-
-            async def answer() -> None:
-                with suppress(Gone, grpc.Status, PortError, trio.BrokenResourceError):
-                    async for message in grpc.Messages(stream):
-                        await client.send_all(answered(message, m.Data).data)
-
+        with (
+            suppress(PortError),
+            session.calling(_FORWARD_AGENT, grpc.strings((agent_id,), "buildkit.ssh.id")) as stream,
+        ):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(answer)
-                while data := await client.receive_some(1 << 15):
-                    await stream.send(grpc.framed(encode(m.Data(data=bytes(data)))))
-                await stream.send(b"", end=True)
-            stream.reset()
+                with suppress(*broken):
+                    while data := await client.receive_some(1 << 15):
+                        await stream.send(grpc.framed(encode(m.Data(data=bytes(data)))))
+                with suppress(Gone):
+                    await stream.send(b"", end=True)
 
 
 class _Exchange:
@@ -342,7 +350,7 @@ def _exporter(number: int) -> Sequence[tuple[str, str]]:
     return (("buildkit-attachable-exporter-id", str(number)),)
 
 
-def _listed(source: Source, name: str) -> tuple[str, ...]:
+def listed(source: Source, name: str) -> tuple[str, ...]:
     """Return an attribute that is a JSON list."""
     text = source.attributes.get(name, "")
     try:

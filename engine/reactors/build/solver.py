@@ -33,7 +33,7 @@ from engine.build.keys import Ingredients, Key, recipe, settings
 from engine.build.operations import NONE, Exec, Source
 from engine.build.operations import Build as Nested
 from engine.build.redaction import without_arguments
-from engine.drivers.ports.build_trees import BuildTrees, Tree
+from engine.drivers.ports.build_trees import BuildTrees, Tree, is_layer
 from engine.entropy import Entropy
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext
@@ -43,7 +43,15 @@ from engine.reactors.build.readings import Readings
 from engine.reactors.build.requests import read_graph
 from engine.reactors.build.results import Build, Deferred, Imported, Once, Result, Solved, together
 from engine.reactors.build.sources import Sources
-from engine.reactors.build.steps import Restore, Steps, Task, cleared_caches, network_of
+from engine.reactors.build.steps import (
+    Restore,
+    Steps,
+    Task,
+    check_entitlements,
+    cleared_caches,
+    needs_its_client,
+    network_of,
+)
 
 DEFINITION = "buildkit.llb.definition"
 """The input of a nested build, and the usual name of its file."""
@@ -87,10 +95,14 @@ class _Visit(msgspec.Struct, frozen=True):
 
 
 class _Run:
-    """A running step. builds: those that wait for it."""
+    """A running step. task: of the build that started it. builds: those that wait for it."""
 
-    def __init__(self) -> None:
+    def __init__(self, task: Task) -> None:
+        self.task = task
+        self.keepers = 0
+        """How many of the builds provide all that the task needs. The run is cancelled with the last of them."""
         self.outcome: Once[Step] = Once()
+        self.has_ended = False
         self.scope = trio.CancelScope()
         self.builds: list[tuple[Build, Digest]] = []
         self._written: list[Output] = []
@@ -101,11 +113,6 @@ class _Run:
         self.builds.append((build, digest))
         for output in self._written:
             build.progress.show(replace(output, vertex=digest))
-
-    def leave(self, build: Build, digest: Digest) -> None:
-        self.builds.remove((build, digest))
-        if not self.builds:
-            self.scope.cancel()
 
     def write(self, output: Output) -> None:
         if self._written_bytes > OUTPUT_BYTES_MAX:
@@ -141,7 +148,7 @@ class Solver:
         self._processes = processes
         self._nursery = nursery
         self._places = trio.CapacityLimiter(parallel)
-        self._runs: dict[str, _Run] = {}
+        self._runs: dict[tuple[str, bool], _Run] = {}
         self._readings = Readings(trees)
         self.writing: set[str] = set()
         """Parts that steps are writing."""
@@ -250,6 +257,8 @@ class Solver:
     async def _cached_or_run(self, visit: _Visit) -> tuple[Result, bool]:
         """Return the result, and whether it was in a cache."""
         build, digest = visit.build, visit.vertex.digest
+        if isinstance(visit.vertex.operation, Exec):
+            check_entitlements(visit.vertex.operation, build.settings.entitlements)
         solved = await self._keyed(visit)
         step = solved.step
         build.keys[digest] = step.key
@@ -273,7 +282,7 @@ class Solver:
         build, vertex, made_of = visit.build, visit.vertex, recipe(visit.vertex)
         noted: dict[str, str] = {}
         read = [
-            await self._readings.of(build, reading, result, each.index, noted)
+            await self._readings.of(build, reading, result, each, noted)
             for reading, result, each in zip(made_of.readings, visit.inputs, vertex.inputs, strict=True)
         ]
         if build.settings.network and isinstance(vertex.operation, Exec):
@@ -297,7 +306,14 @@ class Solver:
         if allowed is not None and not any(key in steps.of_image(image_id) for image_id in allowed):
             return None
         kept = steps.get(key)
-        return kept.step if kept is not None else None
+        if kept is None or kept.step.parts:
+            return kept.step if kept else None
+        # A merge is valid only as long as the results that it joins.
+        return (
+            kept.step
+            if all(is_layer(one) or steps.of_part(one) for tree in kept.step.outputs for one in tree)
+            else None
+        )
 
     async def _make(self, visit: _Visit, solved: Solved) -> Result:
         build, metadata = visit.build, visit.graph.metadata.get(visit.vertex.digest)
@@ -306,7 +322,6 @@ class Solver:
             inputs=tuple(await together(visit.tree, range(len(visit.inputs)))),
             new_part=self._context.entropy.hex_id,
             network=build.settings.network,
-            entitlements=build.settings.entitlements,
             resources=metadata.resources if metadata is not None else None,
         )
         build.ran.add(visit.vertex.digest)
@@ -334,20 +349,31 @@ class Solver:
     # -- runs ----------------------------------------------------------------------------------------------------------
 
     async def _join_run(self, build: Build, vertex: Vertex, step: Step, task: Task) -> Step:
-        """Wait for the run of this key, and start it if there is none."""
-        run = self._runs.get(step.key)
-        if run is None:
-            run = self._runs[step.key] = _Run()
-            self._nursery.start_soon(self._run, run, build, vertex, step, task, name=f"step {step.key[:12]}")
-        run.join(build, vertex.digest)
-        try:
-            result = await run.outcome.get()
-            build.parts |= {part for tree in result.outputs for part in tree}
-            return result
-        finally:
-            run.leave(build, vertex.digest)
-            if not run.builds and self._runs.get(step.key) is run:
-                del self._runs[step.key]  # It is being cancelled: the next build of this step must not wait for it.
+        """Wait for the run of this key, and start it if there is none. If a run has lost its inputs or secrets with
+        another build, it is started again. `--no-cache` shares only with `--no-cache`."""
+        name = (step.key, bool(step.run))
+        while True:
+            run = self._runs.get(name)
+            if run is None or run.scope.cancel_called:
+                run = self._runs[name] = _Run(task)
+                self._nursery.start_soon(self._run, run, build, vertex, step, task, name=f"step {step.key[:12]}")
+            is_same = (task.inputs, task.instead) == (run.task.inputs, run.task.instead)
+            is_keeper = task is run.task or (is_same and not needs_its_client(vertex.operation))
+            run.keepers += is_keeper
+            run.join(build, vertex.digest)
+            try:
+                result = await run.outcome.get()
+            except PortError:
+                if not run.scope.cancel_called:
+                    raise
+            else:
+                build.parts |= {part for tree in result.outputs for part in tree}
+                return result
+            finally:
+                run.builds.remove((build, vertex.digest))
+                run.keepers -= is_keeper
+                if not run.keepers and not run.has_ended:
+                    run.scope.cancel()
 
     async def _run(self, run: _Run, build: Build, vertex: Vertex, step: Step, task: Task) -> None:
         """Never raises: the waiting builds get the error."""
@@ -359,8 +385,9 @@ class Solver:
                     result = await self._execute_step(run, build, vertex, step, task)
             except Exception as failure:
                 error = failure
-        if self._runs.get(step.key) is run:
-            del self._runs[step.key]
+        run.has_ended = True
+        if self._runs.get(name := (step.key, bool(step.run))) is run:
+            del self._runs[name]
         if result is None and error is None:
             error = PortError("build", "context canceled")
         run.outcome.settle(result, error)
@@ -405,7 +432,7 @@ class Solver:
         self, report: ReportStepDone | ReportStepFailed, step_id: str, network: str, build: Build
     ) -> None:
         """Report the end, and release what the step's process held."""
-        given_back = self._processes.gives_back(step_id, network)
+        given_back = self._processes.releases(step_id, network)
         await self._context.application.execute(report, *given_back, cause=build.cause)
 
 

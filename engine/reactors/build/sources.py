@@ -1,4 +1,4 @@
-"""Fetches files from images, from the client, and from URLs.
+"""Fetches the sources of a graph: images itself, the other kinds through sessions.py and remote.py.
 
 The key of a source depends only on its contents: an image's layers, or files.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Mapping
 
-import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
@@ -26,10 +25,11 @@ from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.build.operations import Platform as WirePlatform
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
+from engine.errors import PortError
 from engine.planning.image_requests import PullRequest
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.results import Build, Imported, Pin, Result, Shown, together
-from engine.reactors.build.sessions import Sessions
+from engine.reactors.build.sessions import Sessions, listed
 from engine.reactors.build.stores import ClientStore, Content, read_document
 from engine.reactors.images.pull import check_config
 from engine.reactors.images.service import Images
@@ -74,17 +74,17 @@ class Sources:
         if (layout := layout_of(source)) is not None:
             return await self._from_layout(name, layout, build, vertex)
         if kind == LOCAL and name in build.contexts:
-            return await self._given(build.contexts[name], source, build)
+            return await self._from_request(build.contexts[name], source, build)
         if kind in self._fetchers:
             return await self._fetchers[kind](build, name, vertex)
         raise Rejected(Reason.NOT_IMPLEMENTED, f"sources of the kind {kind}:// are not supported")
 
-    async def _given(self, tree: Tree, source: Source, build: Build) -> Result:
+    async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
         """Return a context from the request, without the files that its `.dockerignore` excludes."""
-        excluded = msgspec.json.decode(source.attributes.get("local.excludepatterns", "[]"), type=tuple[str, ...])
+        excluded = listed(source, "local.excludepatterns")
         if not excluded:
             return Result(outputs=(tree,))
-        part = build.new_part(self._context.entropy.hex_id())
+        part = build.temporary_part(self._context.entropy.hex_id())
         everything = Copy(
             src="/", dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True, exclude=excluded
         )
@@ -141,7 +141,7 @@ class Sources:
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
         """Return the client's for a registry."""
-        return _given(build, reference) or await self._sessions.credentials(build, reference)
+        return _credentials_in_request(build, reference) or await self._sessions.credentials(build, reference)
 
     async def resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
         """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
@@ -162,15 +162,19 @@ class Sources:
         resolved = self._context.views.images.get(build.resolved.get((name, platform), ImageID("")))
         if resolved is not None:
             return resolved
-        pull = (mode == "pull" or build.settings.pull) and name not in build.pulled
+        pull = mode == "pull" or build.settings.pull
         found = None if pull else self._local(name, platform)
         if found is not None:
             return found
         reference = parse_reference(name).with_default_tag()
-        build.pulled.add(name)
         credentials = await self.credentials(build, reference)
         wanted = PullRequest(reference=reference, platform=platform, credentials=credentials, is_preferred=True)
-        image_id = await self._images.pull(wanted, shown.transfer, build.cause)
+        try:
+            image_id = await self._images.pull(wanted, shown.transfer, build.cause)
+        except PortError as error:
+            if pull or self._context.views.images.lookup(name) is None:
+                raise
+            raise PortError("pull", f"the local image has no {platform}: {error.message}", fault=error.fault) from error
         build.resolved[name, platform] = image_id
         state = self._context.views.images.get(image_id)
         if state is None:
@@ -217,7 +221,7 @@ def _digest_in(state: ImageState, reference: Reference) -> str:
     return next((name.removeprefix(prefix) for name in sorted(state.repository_digests) if name.startswith(prefix)), "")
 
 
-def _given(build: Build, reference: Reference) -> Credentials | None:
+def _credentials_in_request(build: Build, reference: Reference) -> Credentials | None:
     """Return the credentials for the registry, by its host name; Docker Hub has three."""
     given = build.settings.credentials
     names = [reference.domain]

@@ -43,7 +43,7 @@ class Builder:
         self.processes = StepProcesses(context, self._later)
 
     async def recover(self) -> None:
-        """Record interrupted builds as failed, and discard the parts that their steps were writing. Results of finished
+        """Record interrupted builds as cancelled, and discard what their steps were writing. Results of finished
         steps are kept, so the same build continues from there."""
         for build_id in self._context.application.live(BUILD):
             failed = ReportBuildFailed(
@@ -93,7 +93,7 @@ class Builder:
         """Run a clean-up after a build, and repeat it until it succeeds."""
 
         async def until_done() -> None:
-            await retry_until_done(work, "what a build has left stays")
+            await retry_until_done(work, "cannot clean up after a build")
 
         # `wanted`: a sweep that is asked for while one runs must follow it, because that one may have looked too early
         self._tasks.begin(key, until_done, wanted=lambda: True)

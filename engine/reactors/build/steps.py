@@ -10,7 +10,7 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 from typing import Any
 
@@ -41,7 +41,7 @@ from engine.build.operations import (
     Sharing,
 )
 from engine.config.builder import BuilderConfig
-from engine.drivers.ports.build_trees import BuildTrees, Tree
+from engine.drivers.ports.build_trees import BuildTrees, Tree, is_layer
 from engine.drivers.ports.runtime import Exit
 from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
@@ -71,9 +71,16 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     inputs: tuple[Tree, ...]
     new_part: Callable[[], str]
     network: str = ""
-    entitlements: frozenset[str] = frozenset()
     resources: Resources | None = None
     instead: Restore | None = None
+
+
+def needs_its_client(operation: object) -> bool:
+    """Whether a step uses secrets or ssh agents."""
+    kinds = (MountType.SECRET, MountType.SSH)
+    return isinstance(operation, Exec) and any(
+        (*operation.secret_env, *(one.type in kinds for one in operation.mounts))
+    )
 
 
 def network_of(operation: object, given: str) -> str:
@@ -126,7 +133,6 @@ class Steps:
         """Run the process, and complete the parts that it has written."""
         process = operation.process
         assert process is not None, "the graph was checked"
-        _check_entitlements(operation, task.entitlements)
         for device in operation.devices:
             if not device.optional:
                 raise Rejected(Reason.NOT_IMPLEMENTED, f"required device {device.name}: CDI devices are not supported")
@@ -144,7 +150,7 @@ class Steps:
         stubs = [mount.dest for mount in operation.mounts if mount is not root]
         await self._trees.seal(part, stubs, with_parents=process.remove_mount_stubs)
         for tree in outputs.values():
-            if tree and tree[-1] != part and not tree[-1].startswith("sha256:"):
+            if tree and tree[-1] != part and not is_layer(tree[-1]):
                 await self._trees.seal(tree[-1])
         return tuple(outputs.get(number, ()) for number in range(max(outputs) + 1))
 
@@ -156,7 +162,8 @@ class Steps:
         outputs: dict[int, Tree] = {root.output: (*below, part)}
         rootfs = await self._trees.begin(part, below)
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(self._reveal, part)
+            stack.push_async_callback(self._remove_secrets, part)
+            await stack.enter_async_context(self.caches.locked(operation.mounts))
             mounts = [
                 await self._mount(mount, task, part, outputs, stack) for mount in operation.mounts if mount is not root
             ]
@@ -175,7 +182,7 @@ class Steps:
             )
             return outputs, await self._processes.run(run, on_output)
 
-    async def _reveal(self, part: str) -> None:
+    async def _remove_secrets(self, part: str) -> None:
         with trio.CancelScope(shield=True):
             await self._trees.remove_secret_files(part)
 
@@ -234,7 +241,7 @@ class Steps:
         path = await self._trees.add_secret_file(
             part, name, data, uid=asked.uid, gid=asked.gid, mode=asked.mode & 0o777
         )
-        return _bound(mount, path)
+        return bind_mount(path, mount.dest, readonly=True)
 
     async def _agent(self, mount: Mount, task: Task, part: str, stack: AsyncExitStack) -> Mapping[str, Any] | None:
         """Return a socket for the client's ssh agent."""
@@ -260,7 +267,7 @@ class Steps:
         for group in _groups(operation.actions, len(task.inputs)):
             part, below = task.new_part(), _tree(trees, group[0].input)
             sources: list[Tree] = []
-            actions = [_placed(action, group[0].input, len(trees), trees, sources) for action in group]
+            actions = [_placed(action, group[0].input, trees, sources) for action in group]
             await self._trees.edit(part, below, actions, sources)
             trees += [(*below, part)] * len(group)
             if group[-1].output != NONE:
@@ -300,6 +307,15 @@ class CacheMounts:
                 break
 
     @asynccontextmanager
+    async def locked(self, mounts: Sequence[Mount]) -> AsyncIterator[None]:
+        """Wait for those with `sharing=locked`, in the order of their names, so that two steps cannot deadlock."""
+        names = {one.cache.id or one.dest for one in mounts if one.cache and one.cache.sharing == Sharing.LOCKED}
+        async with AsyncExitStack() as stack:
+            for name in sorted(names):
+                await stack.enter_async_context(self._turns.turn(name))
+            yield
+
+    @asynccontextmanager
     async def taken(self, mount: Mount, tree: Tree) -> AsyncIterator[str]:
         """Yield its path during the block."""
         options = mount.cache or CacheOptions()
@@ -308,8 +324,7 @@ class CacheMounts:
             name = next(each for each in (_private(name, number) for number in count()) if not self._users[each])
         self._users[name] += 1
         try:
-            async with self._turns.turn(name) if options.sharing == Sharing.LOCKED else nullcontext():
-                yield await self._trees.cache_directory(name, tree, mount.selector)
+            yield await self._trees.cache_directory(name, tree, mount.selector)
         finally:
             self._users[name] -= 1
 
@@ -356,7 +371,7 @@ def entitlements_of(asked: Sequence[str], config: BuilderConfig) -> frozenset[st
     return frozenset(asked)
 
 
-def _check_entitlements(operation: Exec, given: frozenset[str]) -> None:
+def check_entitlements(operation: Exec, given: frozenset[str]) -> None:
     """Raises Rejected(FORBIDDEN) for privileges that the client has not allowed."""
     asked_for = {
         HOST_NETWORK: operation.network == Network.HOST,
@@ -410,19 +425,19 @@ def _merged(trees: Sequence[Tree]) -> Tree:
 
 def _groups(actions: Sequence[FileAction], inputs: int) -> list[list[FileAction]]:
     """Group successive actions that each change the previous result, if it is not used elsewhere."""
-    wanted = [index for action in actions for index in (action.input, action.secondary_input)]
+    wanted = Counter(index for action in actions for index in (action.input, action.secondary_input))
     groups: list[list[FileAction]] = []
     for number, action in enumerate(actions):
         before = inputs + number - 1
         follows = bool(groups) and action.input == before and action.secondary_input != before
-        if follows and wanted.count(before) == 1 and actions[number - 1].output == NONE:
+        if follows and wanted[before] == 1 and actions[number - 1].output == NONE:
             groups[-1].append(action)
         else:
             groups.append([action])
     return groups
 
 
-def _placed(action: FileAction, base: int, inputs: int, trees: Sequence[Tree], sources: list[Tree]) -> FileAction:
+def _placed(action: FileAction, base: int, trees: Sequence[Tree], sources: list[Tree]) -> FileAction:
     """Return the action with the port's indexes: -1 for the edited tree, otherwise of `sources`."""
 
     def place(index: int) -> int:

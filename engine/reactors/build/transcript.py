@@ -87,9 +87,10 @@ class _Vertices:
         position = 0
         while True:
             written, changed = self.outputs.get(digest, []), self.changed
-            for output in written[position:]:
-                yield output
-            position = len(written)
+            if position < len(written):
+                yield written[position]
+                position += 1
+                continue
             shown = self.shown.get(digest)
             if self.over or (shown is not None and shown.completed_at):
                 return

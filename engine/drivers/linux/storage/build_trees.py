@@ -3,9 +3,6 @@
 Owns `<data-root>/builds`. Each part has a directory, with its files in `diff` and, until the part is sealed, the
 overlay's `work`. A part is the upper directory of an overlay, so a result need not be copied. Workers process the files
 (tasks/building.py). To make an image's layer from a part, they create hard links.
-
-Durability: a part from an earlier boot that was never synced is discarded at the first use (`recover`). Then its step
-is executed again.
 """
 
 from __future__ import annotations
@@ -32,13 +29,13 @@ from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build.keys import Selection
 from engine.build.operations import Copy, FileAction, MakeDirectory, Stat
 from engine.build.wire import decode
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.incoming import exchange, feed, save
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id
 from engine.drivers.linux.storage.measuring import as_data, tree_sizes
+from engine.drivers.linux.storage.part_durability import names_in, recover_parts, settle_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.rootfs import make_init_layer
 from engine.drivers.linux.storage.stubs import remove_stubs
@@ -51,7 +48,7 @@ from engine.errors import Fault, PortError
 
 MEMORY = "/dev/shm"
 """A file system without a disk, which every host has."""
-_BOOT, _SYNCED, _LAYER, _RECEIVED, _NAME = "boot", "synced", "layer.json", "received", "name"
+_LAYER, _RECEIVED, _NAME = "layer.json", "received", "name"
 
 
 class LinuxBuildTrees:
@@ -105,11 +102,16 @@ class LinuxBuildTrees:
         directory = self._cache(name)
         if not os.path.isdir(directory):
             await self._make_cache(name, directory, tree, selector)
-        os.utime(directory)
+        with as_port_error("use cache mount"):
+            # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
+            if stat.S_IFMT(os.lstat(f"{directory}/diff/cache").st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
+                self._places.discard(directory)
+                raise PortError("build", f"the source of the cache mount {name} is no directory", fault=Fault.INVALID)
+            os.utime(directory)
         return f"{directory}/diff/cache"
 
     async def cache_mounts(self) -> tuple[CacheMount, ...]:
-        places = {name: f"{self._places.cache_mounts}/{name}" for name in sorted(_names(self._places.cache_mounts))}
+        places = {name: f"{self._places.cache_mounts}/{name}" for name in sorted(names_in(self._places.cache_mounts))}
         sizes = await tree_sizes(self._workers, {name: f"{place}/diff" for name, place in places.items()})
         found = []
         for mount_id, place in places.items():
@@ -145,7 +147,9 @@ class LinuxBuildTrees:
         making = hashlib.sha256(os.urandom(32)).hexdigest()
         action = FileAction(input=-1, mkdir=MakeDirectory(path="/cache", mode=0o755, timestamp=-1))
         if tree:
-            everything = Copy(src=selector or "/", dest="/cache", mode=-1, timestamp=-1, create_dest=True)
+            everything = Copy(
+                src=selector or "/", dest="/cache", mode=-1, timestamp=-1, create_dest=True, follow_symlink=True
+            )
             action = FileAction(input=-1, copy=everything)
         self._unlisted.add(making)
         try:
@@ -346,7 +350,7 @@ class LinuxBuildTrees:
 
     async def parts(self) -> tuple[Part, ...]:
         with as_port_error("list steps"):
-            names = _names(self._places.builds)
+            names = names_in(self._places.builds)
         return tuple(sorted(name for name in names if len(name) == 64 and name not in self._unlisted))
 
     async def usages(self, parts: Sequence[Part]) -> Mapping[Part, int]:
@@ -355,13 +359,13 @@ class LinuxBuildTrees:
     async def recover(self) -> tuple[Part, ...]:
         shutil.rmtree(self._memory, ignore_errors=True)
         with as_port_error("recover builds"):
-            await trio.to_thread.run_sync(_recover, self._places, limiter=self._limiter)
+            await trio.to_thread.run_sync(recover_parts, self._places, limiter=self._limiter)
         return await self.parts()
 
     async def settle(self) -> None:
         """Flush the file system once and record all parts that were sealed before as synced. Idempotent."""
         with as_port_error("sync builds"):
-            await trio.to_thread.run_sync(_settle, self._places, limiter=self._limiter)
+            await trio.to_thread.run_sync(settle_parts, self._places, limiter=self._limiter)
 
     # -- parts ---------------------------------------------------------------------------------------------------------
 
@@ -458,44 +462,3 @@ def _read_note(path: str) -> bytes:
 def _write_note(path: str, body: bytes) -> None:
     with open(path, "wb") as file:
         file.write(body)
-
-
-def _names(path: str) -> list[str]:
-    try:
-        return os.listdir(path)
-    except FileNotFoundError:
-        return []
-
-
-def _recover(places: Places) -> None:
-    os.makedirs(places.builds, DIRECTORY_MODE, exist_ok=True)
-    noted = f"{places.builds}/{_BOOT}"
-    boot = boot_id()
-    with contextlib.suppress(FileNotFoundError), open(noted) as file:
-        if file.read() == boot:
-            return
-    for name in _names(places.builds):
-        if len(name) == 64 and not os.path.exists(f"{places.builds}/{name}/{_SYNCED}"):
-            places.discard(f"{places.builds}/{name}")
-    with open(noted, "w") as file:
-        file.write(boot)
-
-
-def _settle(places: Places) -> None:
-    fresh = [
-        directory
-        for name in _names(places.builds)
-        if len(name) == 64
-        and not os.path.exists(f"{(directory := f'{places.builds}/{name}')}/{_SYNCED}")
-        and not os.path.exists(f"{directory}/work")
-    ]
-    if not fresh:
-        return
-    fd = os.open(places.builds, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        kernel.syncfs(fd)
-    finally:
-        os.close(fd)
-    for directory in fresh:
-        with contextlib.suppress(FileNotFoundError):
-            os.close(os.open(f"{directory}/{_SYNCED}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
