@@ -9,7 +9,7 @@ SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/runtime/supervisor/runner
 PACKAGES := python3-venv busybox-static nftables libnftables1 iproute2 procps tini e2fsprogs
 
-.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm crash-swarm guest hunt
+.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services stack crash-swarm guest hunt
 
 demo: setup
 	@$(BIN)/python scripts/demo.py
@@ -62,6 +62,15 @@ simulate-swarm: SEEDS = 5000
 simulate-swarm: setup
 	$(BIN)/python -m tests.simulation --swarm --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
 
+# The same with services that are updated meanwhile. One takes a second or two; `make test` runs 4.
+simulate-services: SEEDS = 1000
+simulate-services: setup
+	$(BIN)/python -m tests.simulation --services --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
+
+# A shop with nginx, Redis and PostgreSQL on four real engines, which fail under load. Needs root and apt; three minutes.
+stack: setup tools
+	$(BIN)/python -m tests.crash.stack
+
 # Three and five real managers under load: 50 leaders killed, 10 partitions and a full disk for each. Needs root.
 crash-swarm: setup
 	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
@@ -81,7 +90,7 @@ ENGINE_VM ?= engine-vm
 GUEST_TESTS := tests/compat/test_systemd_scopes.py tests/compat/test_resources.py \
   tests/contracts/test_runtime_lifecycle.py tests/compat/test_security_options.py::test_apparmor_confines \
   tests/compat/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
-  tests/compat/test_macvlan.py tests/compat/test_quota.py \
+  tests/compat/test_macvlan.py tests/compat/test_quota.py tests/contracts/test_network_overlays.py \
   tests/contracts/test_network_publishing.py::test_a_published_sctp_port_answers_another_host_and_a_sibling
 guest: setup tools
 	ENGINE_VM=$(ENGINE_VM) scripts/guest.sh $(GUEST_TESTS)

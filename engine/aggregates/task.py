@@ -240,6 +240,11 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.status is TaskStatus.ASSIGNED
 
     @property
+    def delay_ns(self) -> int:
+        """Between its creation and its earliest start."""
+        return max(0, self.origin.not_before - self.created_at)
+
+    @property
     def slot_number(self) -> int:
         """Docker's `Slot`: 0 in the global modes."""
         return int(self.slot) if len(self.slot) < ID_LENGTH else 0

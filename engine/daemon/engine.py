@@ -38,6 +38,7 @@ from engine.daemon.chronicle import Chronicle
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
 from engine.drivers.ports.drivers import Drivers
+from engine.drivers.ports.plugins import LOG, VOLUME
 from engine.entropy import Entropy
 from engine.errors import LogDamaged
 from engine.eventlog.application import Application
@@ -208,9 +209,9 @@ class Engine:
         """Return the description of this engine for its cluster."""
         facts = self._drivers.host.facts()
         drivers = {
-            "Log": sorted(self._host_profile.rules.log_drivers),
+            "Log": sorted({*self._host_profile.rules.log_drivers, *self._drivers.plugins.active(LOG)}),
             "Network": sorted(self._drivers.networks.drivers),
-            "Volume": sorted(self._host_profile.rules.volume_drivers),
+            "Volume": sorted({*self._host_profile.rules.volume_drivers, *self._drivers.plugins.active(VOLUME)}),
         }
         return NodeDescription(
             hostname=facts.name,

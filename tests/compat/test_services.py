@@ -154,6 +154,7 @@ def test_the_ingress_network_can_be_replaced(node: Engine) -> None:
     node.cli("network", "create", "-d", "overlay", "--ingress", "entry")
     create(node, "any", "-p", "80")
     node.wait_for(lambda: ask(node.name, "127.0.0.1", 30000))
+    node.wait_for(lambda: ask(node.name, "::1", 30000))
     node.cli("network", "prune", "-f")
     assert node.out("network", "ls", "-f", "scope=swarm", "--format", "{{.Name}}") == "entry"
 

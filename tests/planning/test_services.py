@@ -15,7 +15,10 @@ from engine.aggregates.node import STOPPED
 from engine.aggregates.service import RemoveService
 from engine.aggregates.task import Observation, Phase, ReportTask
 from engine.aggregates.values.cluster import SECOND_NS, Availability
+from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.services.assignments import Assignments
+from engine.planning.services.model import succeeds
+from engine.planning.services.networks import create_swarm_network
 from engine.planning.services.orchestrator import plan_service
 from tests.support.cluster_model import ModelSwarm, node_key, spec_of
 
@@ -71,6 +74,22 @@ def test_a_task_that_waits_gets_the_address_that_another_service_releases(model:
     model.execute(RemoveService(service_id="first", at=model.now))
     model.wait()
     assert len(model.live()) == len(model.views.tasks) == 3
+
+
+def test_an_encrypted_network_needs_nodes_with_wireguard(model: ModelSwarm) -> None:
+    body = CreateNetworkBody(name="net", driver="overlay", options={"encrypted": ""})
+    model.execute(*create_swarm_network(model.views, body, "net", model.now))
+    model.deploy(Networks=[{"Target": "net"}])
+    assert model.errors() == {"no suitable node (no WireGuard for encrypted networks on 3 nodes)"}
+
+
+def test_a_leader_whose_clock_is_behind_does_not_wait_for_it(model: ModelSwarm) -> None:
+    model.now += 3600 * SECOND_NS
+    model.deploy(1, image="bad")
+    model.now, model.behaviour = SECOND_NS, succeeds
+    model.change_node(0)
+    model.wait(6)
+    assert len(model.live()) == 1
 
 
 def test_scaling_in_steps_keeps_the_nodes_even(model: ModelSwarm) -> None:

@@ -58,14 +58,14 @@ def add_client(hosts: Hosts) -> None:
     subprocess.run(["ip", "-n", hosts.switch, "address", "replace", f"{OUTSIDE}/24", "dev", "br0"], check=True)
 
 
-def ask(namespace: str, address: str, port: int, timeout_s: float = 3) -> list[str]:
+def ask(namespace: str, address: str, port: int, path: str = "/") -> list[str]:
     """Return the words of the answer of WEB; none if the request fails."""
     with standing_in(namespace):
-        client = socket.socket()
+        client = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     with client, contextlib.suppress(OSError):
-        client.settimeout(timeout_s)
+        client.settimeout(3)
         client.connect((address, port))
-        client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        client.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
         return b"".join(iter(lambda: client.recv(4096), b"")).decode().strip().rpartition("\n")[2].split()
     return []
 

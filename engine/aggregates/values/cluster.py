@@ -65,6 +65,8 @@ def refused(code: str, words: str) -> Rejected:
     return Rejected(_REASONS.get(code, Reason.SYSTEM), f"rpc error: code = {code} desc = {words}")
 
 
+TASK_LABEL = "com.docker.swarm.task.id"
+"""Of the container of a task."""
 OUT_OF_SEQUENCE = "update out of sequence"
 LABELS_ONLY = "only updates to Labels are allowed"
 
@@ -180,4 +182,6 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     plugins: tuple[tuple[str, str], ...] = ()
     trust: TrustRoot = TrustRoot()
     data_address: str = ""
+    tunnel_key: bytes = b""
+    """Public, for encrypted networks; b"" if the node's kernel has no WireGuard."""
     generic_resources: Mapping[str, int] = {}

@@ -14,10 +14,11 @@ VirtualIPs = Mapping[str, tuple[str, ...]]
 
 
 class DataPeer(msgspec.Struct, frozen=True, array_like=True):
-    """A node. number: 1 to 65534, unique in the cluster. address: IPv4."""
+    """A node. number: 1 to 65534, unique in the cluster. address: IPv4. key: public, for WireGuard; or b""."""
 
     number: int
     address: str
+    key: bytes = b""
 
 
 class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +28,7 @@ class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
     network_id: NetworkID
     vni: int
     mtu: int
+    is_encrypted: bool = False
     remotes: Mapping[str, tuple[str, DataPeer]] = {}
 
 
@@ -58,7 +60,7 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataPath(msgspec.Struct, frozen=True, kw_only=True):
-    """The default is a node without any. peers: the other nodes. port: UDP, for VXLAN."""
+    """The default is a node without any. peers: the other nodes. port: UDP, for VXLAN; WireGuard has the next."""
 
     own: DataPeer = DataPeer(0, "")
     peers: tuple[DataPeer, ...] = ()

@@ -42,9 +42,14 @@ GATEWAY_NETWORK = "docker_gwbridge"
 OVERLAY_BRIDGE = "ob-"
 """With a network's short id, the name of its bridge."""
 MTU_OPTION = "com.docker.network.driver.mtu"
-_VXLAN_BYTES = 50
+VXLAN_BYTES, _WIREGUARD_BYTES = 50, 60
+
+
+def is_encrypted(options: Mapping[str, str]) -> bool:
+    """The value of the option does not matter, as in moby."""
+    return "encrypted" in options
 
 
 def overlay_mtu(options: Mapping[str, str]) -> int:
     """Return the MTU inside an overlay network. Its option names the one between the nodes, as in moby."""
-    return int(options.get(MTU_OPTION, 1500)) - _VXLAN_BYTES
+    return int(options.get(MTU_OPTION, 1500)) - VXLAN_BYTES - (_WIREGUARD_BYTES if is_encrypted(options) else 0)

@@ -11,6 +11,11 @@ from engine.aggregates.values.data_path import DataPath, VirtualIPs
 class Overlays(Protocol):
     """The ways between the nodes. The bridges of overlay networks are made by the port `Networks`."""
 
+    async def use_key(self, private_key: bytes) -> bytes:
+        """Set this node's key for encrypted networks, 32 bytes. Return the public one; b"" if the kernel cannot
+        encrypt."""
+        ...
+
     async def apply(self, path: DataPath) -> Mapping[str, str]:
         """Make the kernel match, and restore what somebody has removed. Open connections stay. Idempotent.
 

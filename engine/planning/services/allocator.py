@@ -46,6 +46,8 @@ class AddressBook:
         if network.id not in self._taken:
             self._taken[network.id] = taken_addresses(self._views, network)
         chosen = next((address for address in wanted if (":" in address) == (":" in pool.subnet)), "")
+        if "%" in chosen:  # Python accepts the zone of an IPv6 address, and the kernels of the other nodes do not.
+            raise Rejected(Reason.INVALID, f"network {network.name}: invalid IPv6 address: {chosen}")
         try:
             address = next_address(pool, self._taken[network.id], chosen, self._cursors.get(pool.subnet, ""))
         except Rejected as error:

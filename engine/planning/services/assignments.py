@@ -33,7 +33,7 @@ from engine.planning.services.items import (
     TaskItem,
     spec_key,
 )
-from engine.planning.services.networks import data_address
+from engine.planning.services.networks import data_address, tunnel_key
 from engine.planning.services.templates import TaskTemplates
 from engine.projections.cluster import ClusterViews
 
@@ -44,7 +44,7 @@ class Assignments:
     def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
         self._views = views
         self._decrypt = decrypt
-        self._basis: object = None
+        self._basis: tuple[int, ...] = ()
         self._services: dict[str, tuple[object, dict[str, BackendsItem | PortsItem]]] = {}
         self._everywhere: dict[str, AnyItem] = {}
         self._on_network: dict[str, dict[str, AnyItem]] = {}
@@ -91,7 +91,7 @@ class Assignments:
         basis = (views.nodes.revision, views.networks.revision, views.services.revision, views.tasks.revision)
         if basis == self._basis:
             return
-        if (peers := _peers(views)) != self._peers:
+        if basis[:2] != self._basis[:2] and (peers := _peers(views)) != self._peers:
             self._peers = peers
         self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in views.networks}
         self._everywhere, self._visited, earlier, self._services = {}, {}, self._services, {}
@@ -113,7 +113,7 @@ def _peers(views: ClusterViews) -> PeersItem:
     ingress = next((network for network in views.networks if network.ingress), SwarmNetworkState(id=NetworkID("")))
     return PeersItem(
         peers={
-            node.id: DataPeer(node.number, address)
+            node.id: DataPeer(node.number, address, tunnel_key(node))
             for node in views.nodes
             if node.number and (address := data_address(node))
         },

@@ -16,6 +16,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.task import Claims, Observation, Phase, TaskState, container_of
 from engine.aggregates.values.cluster import SECOND_NS
+from engine.aggregates.values.cluster import TASK_LABEL as TASK_LABEL
 from engine.aggregates.values.config import (
     ContainerConfig,
     DriverConfig,
@@ -45,7 +46,6 @@ from engine.planning.services.items import Assigned, FileItem, NetworkItem
 from engine.planning.services.networks import NODE_NETWORKS
 from engine.planning.services.templates import TaskTemplates
 
-TASK_LABEL = "com.docker.swarm.task.id"
 SERVICE_LABEL = "com.docker.swarm.service.id"
 NODE_LABEL = "com.docker.swarm.node.id"
 

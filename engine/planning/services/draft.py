@@ -27,13 +27,14 @@ from engine.aggregates.task import (
     TaskStatus,
     WantTask,
 )
-from engine.aggregates.values.cluster import ID_BYTES, new_id
+from engine.aggregates.values.cluster import ID_BYTES, SECOND_NS, new_id
 from engine.aggregates.values.service import Revision, ServiceSpec, TaskID
 from engine.planning.services.constraints import broken_constraint, is_eligible
 from engine.planning.services.specs import with_defaults
 from engine.projections.cluster import ClusterViews
 
 T = TypeVar("T")
+SKEW_NS = 5 * SECOND_NS
 STEP_COMMANDS = 200
 """A planner stops when it has added this many commands. The next plan continues."""
 
@@ -121,8 +122,10 @@ class Draft:
         limit = len(self._commands) + STEP_COMMANDS
         return itertools.takewhile(lambda _: len(self._commands) < limit, items)
 
-    def has_come(self, at: int) -> bool:
-        """Whether a time has come. If not, the service is planned again then."""
+    def has_waited(self, since: int, wait_ns: int) -> bool:
+        """Whether a wait is over. If not, the service is planned again then. A beginning in the future was stamped by a
+        manager whose clock is ahead; the wait is then skipped rather than made longer by that much."""
+        at = since + wait_ns if since <= self.now + SKEW_NS else 0
         if at > self.now:
             self.due_at = min(self.due_at or at, at)
         return at <= self.now

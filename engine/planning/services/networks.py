@@ -16,7 +16,7 @@ from engine.aggregates.node import NodeState
 from engine.aggregates.swarm_network import CreateSwarmNetwork, RemoveSwarmNetwork, SwarmNetworkState, unique_names
 from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY
+from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, is_encrypted
 from engine.aggregates.values.subnet import AddressPool
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody, IPAMBody
@@ -79,8 +79,8 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
     mtu = (body.options or {}).get(MTU_OPTION, "1500")
     require(re.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
     require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
-    if "encrypted" in (body.options or {}):
-        raise unsupported("encrypted overlay networks")
+    if body.ingress and is_encrypted(body.options or {}):
+        raise unsupported("an encrypted ingress network")
 
 
 def _space(views: ClusterViews) -> ipam.AddressSpace:
@@ -101,9 +101,15 @@ def _space(views: ClusterViews) -> ipam.AddressSpace:
 def data_address(node: NodeState) -> str:
     """Return the IPv4 address at which a node receives the traffic of containers; "" if it has reported none."""
     try:
-        return str(ipaddress.IPv4Address(node.description.data_address or node.address))
+        address = ipaddress.IPv4Address(node.description.data_address or node.address)
     except ValueError:
         return ""
+    return "" if address.is_unspecified or address.is_multicast or address.is_reserved else str(address)
+
+
+def tunnel_key(node: NodeState) -> bytes:
+    """Return b"" if the node has reported no valid key."""
+    return node.description.tunnel_key if len(node.description.tunnel_key) == 32 else b""
 
 
 def _vni(views: ClusterViews, wanted: str) -> int:

@@ -26,7 +26,7 @@ def restart_ended(draft: Draft) -> None:
             continue
         if is_job and (task.seen.phase is Phase.COMPLETE or task.revision != draft.service.version):
             continue
-        if draft.has_come(task.origin.not_before):  # A task may be rejected before its own delay is over.
+        if draft.has_waited(task.created_at, task.delay_ns):  # A task may be rejected before its own delay is over.
             _restart(draft, task)
 
 
@@ -39,7 +39,7 @@ def _restart(draft: Draft, task: TaskState) -> None:
     if policy.condition == "none" or (policy.condition == "on-failure" and not failed):
         refusal = f"it has ended, and the restart condition is {policy.condition}"
     elif policy.max_attempts and (len(recent) if policy.window else past.attempts) >= policy.max_attempts:
-        refusal = f"it has ended, and all {policy.max_attempts} restart attempts are used"
+        refusal = f"it has ended, and the restart attempts ({policy.max_attempts}) are used up"
     draft.want(task, Phase.SHUTDOWN, refusal or "it has ended", gives_up=bool(refusal) and draft.is_current(task))
     if refusal or not draft.may_fill(task.slot) or any(map(draft.is_current, draft.wanted(task.slot))):
         return
@@ -60,7 +60,7 @@ def _restart(draft: Draft, task: TaskState) -> None:
 def start_ready(draft: Draft) -> None:
     """Let a prepared task start when its delay is over and the earlier tasks of its slot have stopped."""
     for task in draft.some(draft.tasks):
-        if task.desired is not Phase.READY or task.has_ended or not draft.has_come(task.origin.not_before):
+        if task.desired is not Phase.READY or task.has_ended or not draft.has_waited(task.created_at, task.delay_ns):
             continue
         if not any(_is_stopping(draft, other) for other in draft.slots[task.slot].values()):
             draft.want(task, Phase.RUNNING, "its slot is free")
@@ -69,4 +69,4 @@ def start_ready(draft: Draft) -> None:
 def _is_stopping(draft: Draft, task: TaskState) -> bool:
     if task.is_wanted or not task.occupies or is_lost(draft, draft.views.nodes.get(task.node_id)):
         return False
-    return not draft.has_come(task.updated_at + draft.spec_of(task).container.stop_grace_ns + PREDECESSOR_NS)
+    return not draft.has_waited(task.updated_at, draft.spec_of(task).container.stop_grace_ns + PREDECESSOR_NS)

@@ -95,7 +95,7 @@ def advance_update(draft: Draft) -> None:
     waiting = [slot for slot in _outdated(draft) if slot not in failed]
     new = [task for task in draft.tasks if _is_new(draft, task) and task.origin.by_update]
     pause_ns = policy.delay if waiting else policy.monitor or MONITOR_NS
-    busy = sum(not (task.running_at and draft.has_come(task.running_at + pause_ns)) for task in new)
+    busy = sum(not (task.running_at and draft.has_waited(task.running_at, pause_ns)) for task in new)
     if not waiting and not busy:
         back = _rolls_back(draft.service)
         state = UpdateState.ROLLBACK_COMPLETED if back else UpdateState.COMPLETED

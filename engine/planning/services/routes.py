@@ -11,7 +11,7 @@ from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.network_drivers import GATEWAY_NETWORK, overlay_mtu
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK, is_encrypted, overlay_mtu
 from engine.aggregates.values.subnet import mac_address
 from engine.planning.services.items import (
     PEERS,
@@ -53,7 +53,11 @@ class OverlayPlan:
         }
         network = self.network
         return Tunnel(
-            network_id=network.id, vni=network.vni, mtu=overlay_mtu(network.settings.options), remotes=remotes
+            network_id=network.id,
+            vni=network.vni,
+            mtu=overlay_mtu(network.settings.options),
+            is_encrypted=is_encrypted(network.settings.options),
+            remotes=remotes,
         )
 
 

@@ -11,13 +11,16 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from engine.aggregates.decider import Rejected
+from engine.aggregates.network import NetworkSettings
 from engine.aggregates.node import NodeState
 from engine.aggregates.task import AssignTask, Claims, Phase, TaskState, TaskStatus
 from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.network_drivers import is_encrypted
 from engine.aggregates.values.service import Amounts, DiscreteResource, Placement, ServiceSpec
 from engine.planning.services.allocator import AddressBook, allocate_endpoint
 from engine.planning.services.constraints import broken_constraint, has_platform, node_property, takes_tasks
 from engine.planning.services.draft import Draft
+from engine.planning.services.networks import data_address, tunnel_key
 from engine.planning.services.restarts import FAILURES_NS
 
 FAILURES_MAX = 5
@@ -48,10 +51,12 @@ class Candidate:
 
 
 class Needs:
-    """What the tasks of one spec need of a node. plugins: (type, name)."""
+    """What the tasks of one spec need of a node."""
 
-    def __init__(self, spec: ServiceSpec, placement: Placement, network_drivers: Iterable[str] = ()) -> None:
+    def __init__(self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = ()) -> None:
         self.placement = placement
+        self._tunnels = spec.needs_ingress or any(each.driver == "overlay" for each in networks)
+        self._encrypts = any(each.driver == "overlay" and is_encrypted(each.options) for each in networks)
         self._reserved = spec.resources.reservations or Amounts()
         self._ports = [
             f"port:{port.place}" for port in spec.endpoint.ports if port.published_port and not port.is_ingress
@@ -59,7 +64,7 @@ class Needs:
         log = spec.task_template.log_driver
         volumes = [mount.volume_options.driver_config for mount in spec.container.mounts if mount.volume_options]
         self._plugins = [
-            *(("Network", name) for name in network_drivers),
+            *(("Network", network.driver) for network in networks),
             *(("Volume", driver.name) for driver in volumes if driver is not None and driver.name),
             *([("Log", log.name)] if log is not None and log.name not in ("", "none") else []),
         ]
@@ -75,6 +80,10 @@ class Needs:
             return "insufficient resources on {}"
         if any((kind, name) not in plugins and (kind, f"{name}:latest") not in plugins for kind, name in self._plugins):
             return "missing plugin on {}"
+        if self._tunnels and not data_address(node):
+            return "no IPv4 address for the data path (--data-path-addr) on {}"
+        if self._encrypts and not tunnel_key(node):
+            return "no WireGuard for encrypted networks on {}"
         if broken_constraint(node, placement):
             return "scheduling constraints not satisfied on {}"
         if not has_platform(node, placement):
@@ -176,7 +185,7 @@ def _place(draft: Draft, tasks: Sequence[TaskState], candidates: Mapping[str, Ca
     """tasks: of one revision. Raises Rejected if a network has no address left."""
     spec, placement = draft.spec_of(tasks[0]), draft.service.spec.placement
     networks = filter(None, map(draft.views.networks.get, spec.network_ids))
-    needs = Needs(spec, placement, [network.settings.driver for network in networks])
+    needs = Needs(spec, placement, [network.settings for network in networks])
     tree = SpreadTree(list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences])
     refusal = ""
     for task in draft.some(tasks):

@@ -8,6 +8,7 @@ not know: the tasks of managers and workers (manager.py, worker.py), HTTP.
 
 from __future__ import annotations
 
+import hmac
 import logging
 import shutil
 from functools import partial
@@ -419,9 +420,14 @@ class SwarmService:
         from engine.reactors.cluster.manager import Manager
         from engine.reactors.cluster.worker import Worker
 
+        # Derived from the key of the node's certificate, so it is kept, locked and discarded with that one.
+        tunnel_key = await self._context.ports.swarm().overlays.use_key(
+            hmac.digest(identity.keys.node, b"WireGuard", "sha256")
+        )
+
         def describe() -> NodeDescription:
             address = membership.addresses.data_path or split_address(membership.addresses.advertise, PORT)[0]
-            return replace(self._support.describe(), data_address=address)
+            return replace(self._support.describe(), data_address=address, tunnel_key=tunnel_key)
 
         part: Manager | Worker
         if membership.peer:

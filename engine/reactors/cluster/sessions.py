@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ishmael.swarm")
 MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
+GATHER_S_PER_NODE = 0.002
+"""Each change of a node wakes all sessions, so a large cluster looks at its changes less often."""
 WATCH_S = 1.0
 PERIOD_S_MIN = 0.1
 LEFT = "the node has left the swarm"
@@ -40,6 +42,7 @@ class Sessions:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
         self._newest: weakref.WeakValueDictionary[NodeID, Frames] = weakref.WeakValueDictionary()
+        self._addresses: tuple[int, tuple[str, ...]] = 0, ()
         self._heard: dict[NodeID, float] = {}
         self._last_warning = ""
 
@@ -94,6 +97,7 @@ class Sessions:
     async def changed(self, after: int) -> int:
         """Return when orders may have changed since a position. Return the new position."""
         await self._manager.next_event(after)
+        await trio.sleep(GATHER_S_PER_NODE * len(self._newest))
         return self.position
 
     def orders(self, node_id: NodeID) -> Orders | None:
@@ -104,11 +108,18 @@ class Sessions:
             return None
         return Orders(
             roots=state.trusted,
-            managers=tuple(sorted(each.manager_address for each in manager.views.nodes if each.peer)),
+            managers=self._manager_addresses(),
             manager=ManagerKeys(PeerID(node.peer), manager.identity.keys.values) if node.peer else None,
             period_s=self.period_s,
             history=manager.history,
         )
+
+    def _manager_addresses(self) -> tuple[str, ...]:
+        """Computed once for all sessions."""
+        nodes = self._manager.views.nodes
+        if self._addresses[0] != nodes.revision:
+            self._addresses = nodes.revision, tuple(sorted(each.manager_address for each in nodes if each.peer))
+        return self._addresses[1]
 
     async def take(self, node_id: NodeID, report: Report) -> bool:
         """Return whether the node leaves."""

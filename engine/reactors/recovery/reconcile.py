@@ -16,10 +16,12 @@ import msgspec
 
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container import commands as c
+from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.daemon import ReportRecovered
 from engine.aggregates.exec import ExecState, ExecStatus, RemoveExec, ReportExecExited, ReportExecStarted
 from engine.aggregates.network import NetworkStatus
+from engine.aggregates.values.cluster import TASK_LABEL
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.ids import ContainerID, NetworkID, short
 from engine.drivers.ports.runtime import Inventory
@@ -102,9 +104,25 @@ class Reconcile:
         findings = compare(list(self._context.views.containers), inventory)
         for finding in findings:
             await self._settle(finding)
+        await self._fail_starts_of_tasks()
         await self._report_recovered(findings)
         await self._settle_execs(inventory)
         return await self._drift.recovered(before)
+
+    async def _fail_starts_of_tasks(self) -> None:
+        """Other interrupted starts are repeated. But the process may have run until the host lost its power, and a
+        task of a swarm runs at most once: its restart policy decides what follows."""
+        context = self._context
+        for state in context.views.containers:
+            if state.starting and TASK_LABEL in (state.config.labels or {}):
+                key, error = state.container_id, "interrupted by a restart of the engine"
+                await self._runtime.forget(key, state.run)
+                failed = c.ReportStartFailed(
+                    container_id=key, run=state.run, at=context.clock.now_ns(), error=error, exit_code=UNEXECUTABLE
+                )
+                await context.report(
+                    NAME, f"recovery:{key}", failed, *transactions.release(state, context.views.networks.lookup)
+                )
 
     async def _report_recovered(self, findings: Iterable[Finding]) -> None:
         kinds = [finding.kind for finding in findings]

@@ -33,7 +33,9 @@ ITEMS_AT_ONCE = 16
 """An item has up to 1 MB."""
 LEADERLESS_S = 4.0
 """A manager that has had no leader for this long sends its nodes to the others."""
-GATHER_S, GATHER_S_PER_NODE = 0.005, 0.0005
+GATHER_S = 0.005
+"""The pause after each look at all nodes, in addition to the time that the look took."""
+NODES_AT_ONCE = 64
 MAIL_MAX = 256
 GUESTS_MAX = 1024
 """Of one node on one network: as many as a bridge has ports."""
@@ -56,11 +58,14 @@ class Dispatcher:
     async def _follow(self) -> None:
         application = self._log.application
         while True:
-            after = application.position
-            for link in list(self._links.values()):
-                link.changed.notify()
-                await trio.lowlevel.checkpoint()
-            await trio.sleep(GATHER_S + GATHER_S_PER_NODE * len(self._links))
+            after, began = application.position, trio.current_time()
+            for number, link in enumerate(list(self._links.values()), 1):
+                if (items := self._assignments.of(link.node_id, link.items)) != link.items:
+                    link.items = items
+                    link.changed.notify()
+                if number % NODES_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
+            await trio.sleep(GATHER_S + min(trio.current_time() - began, 1.0))
             await log_grows(application.pump, after)
 
     async def _watch_leader(self) -> None:
@@ -87,7 +92,7 @@ class Dispatcher:
             raise PortError("serve assignments", NO_LEADER)
         if earlier := self._links.get(node_id):
             earlier.dropped.set()
-        link = self._links[node_id] = _NodeLink(frames, node_id)
+        link = self._links[node_id] = _NodeLink(frames, node_id, self._assignments.of(node_id, {}))
         try:
             await until_first(partial(self._send, link), partial(self._receive, link), link.dropped.wait)
         finally:
@@ -98,8 +103,7 @@ class Dispatcher:
         known: dict[str, AnyItem] = {}
         is_first, sign_at = True, trio.current_time() + QUIET_S
         while True:
-            changed = link.changed.next
-            items = self._assignments.of(link.node_id, known)
+            changed, items = link.changed.next, link.items
             changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in known if key not in items]
             changes += [(key, item) for key, item in items.items() if known.get(key) != item]
             for start in range(0, max(len(changes), is_first), ITEMS_AT_ONCE):
@@ -156,9 +160,10 @@ class Dispatcher:
 
 
 class _NodeLink:
-    """mail: frames besides the assignments. Those that a node does not take in time are dropped."""
+    """items: its newest assignments. mail: other frames; those that a node does not take in time are dropped."""
 
-    def __init__(self, frames: Frames, node_id: NodeID) -> None:
+    def __init__(self, frames: Frames, node_id: NodeID, items: dict[str, AnyItem]) -> None:
+        self.items = items
         self.frames = frames
         self.node_id = node_id
         self.mail: deque[GuestAnswer | LogsWanted] = deque(maxlen=MAIL_MAX)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any, cast
 
 import trio
@@ -11,7 +10,6 @@ from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.values.platform import Platform
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.swarm import SwarmDrivers
 from engine.oci.spec import HostTraits
 from engine.planning.transactions import EphemeralRange
 from engine.reactors.host_profile import HostProfile
@@ -33,7 +31,6 @@ from tests.simulation.drivers.storage import (
     SimulatedRootFilesystems,
     SimulatedVolumes,
 )
-from tests.simulation.drivers.swarm import SimulatedMemoryFiles, SimulatedOverlays
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
 
@@ -88,7 +85,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         registry=cast(Any, NoRegistry()),
         repositories=absent,
         peers=absent,
-        swarm=functools.cache(lambda: SwarmDrivers(SimulatedOverlays(), SimulatedMemoryFiles())),
+        swarm=lambda: machine.swarm,
         begin=begin,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: None,

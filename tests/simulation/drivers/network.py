@@ -10,7 +10,7 @@ import trio
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.interfaces import HostInterface
-from engine.aggregates.values.network_drivers import DOCKERS
+from engine.aggregates.values.network_drivers import BRIDGED, DOCKERS
 from engine.drivers.ports.drift import Ledger
 from engine.drivers.ports.network import NO_NAMES, Join, NameRecord, NetworkInventory, NetworkSpec, OwnNames
 from engine.errors import Fault, PortError
@@ -32,7 +32,7 @@ class SimulatedNetworks:
 
     async def create(self, spec: NetworkSpec) -> None:
         def make() -> None:
-            if spec.driver == "bridge":
+            if spec.driver in BRIDGED:
                 self._machine.bridges[spec.network_id[:12]] = spec
 
         # A failed create may have left the bridge: it is found as an orphan, or used by the next attempt.
@@ -86,7 +86,7 @@ class SimulatedNetworkInspector:
     def _look(self, ledger: Ledger) -> list[Difference]:
         machine = self._machine
         known = {spec.network_id[:12] for spec in (*ledger.networks, *ledger.changing)}
-        wanted = {spec.network_id[:12]: spec for spec in ledger.networks if spec.driver == "bridge"}
+        wanted = {spec.network_id[:12]: spec for spec in ledger.networks if spec.driver in BRIDGED}
         absent = [spec for name, spec in wanted.items() if name not in machine.bridges]
         ports = {str(port) for port in ledger.ports}
         return [

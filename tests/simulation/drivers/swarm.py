@@ -7,11 +7,16 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from engine.aggregates.values.data_path import DataPath, VirtualIPs
+from engine.drivers.ports.swarm import SwarmDrivers
 
 
 class SimulatedOverlays:
     def __init__(self) -> None:
         self.path = DataPath()
+
+    async def use_key(self, private_key: bytes) -> bytes:
+        await trio.lowlevel.checkpoint()
+        return b""
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:
         await trio.lowlevel.checkpoint()
@@ -38,3 +43,7 @@ class SimulatedMemoryFiles:
 
     def discard(self, owner: str) -> None:
         self._folders.pop(owner, None)
+
+
+def simulated_swarm_drivers() -> SwarmDrivers:
+    return SwarmDrivers(SimulatedOverlays(), SimulatedMemoryFiles())

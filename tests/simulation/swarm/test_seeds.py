@@ -26,3 +26,8 @@ def test_whatever_goes_wrong_the_swarm_is_linearizable_and_comes_to_rest(part: i
 def test_a_seed_is_repeatable() -> None:
     lines = simulate("--swarm", "7", "7").splitlines()[:-1]
     assert lines[: len(lines) // 2] == lines[len(lines) // 2 :]
+
+
+def test_whatever_goes_wrong_services_end_as_asked_and_nothing_runs_twice() -> None:
+    """SWM-11, SWM-12, SWM-20, SWM-21."""
+    assert "; 0 failed" in simulate("--services", "1", "2", "3", "4")

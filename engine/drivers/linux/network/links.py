@@ -93,7 +93,7 @@ def new_veth(
     return _message(outside, up=up, flags=_NEW)
 
 
-def new_link(name: str, kind: str, data: Attributes) -> bytes:
+def new_link(name: str, kind: str, data: Attributes | None = None) -> bytes:
     """Return a new link of a kind that needs no parent, down."""
     return _message([("IFLA_IFNAME", name), _info(kind, data)], flags=_NEW)
 

@@ -8,10 +8,13 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, VirtualIPs
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE
 from engine.aggregates.values.subnet import overlap
 from engine.drivers.linux.network.ruleset import MESH_LINK
+from engine.drivers.linux.network.wireguard import WIRE_LINK
 
 GUARD_TABLE, MESH_TABLE, VIP_TABLE = "ishmael_overlay", "ishmael_mesh", "ishmael_vips"
 MESH_SUBNET = "240.0.0.0/16"
@@ -51,12 +54,19 @@ def vip_rules(vips: VirtualIPs) -> str:
     return _table("inet", VIP_TABLE, rules and f"chain output {{ type nat hook output priority -100;\n{rules}}}")
 
 
-def guard_rules(path: DataPath) -> str:
-    """Keep overlay networks away from the host, and everybody but the nodes away from the tunnels."""
+def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
+    """Keep overlay networks away from the host, and everybody but the nodes away from the tunnels. The packets of
+    an encrypted network are neither sent nor accepted in the clear, whatever happens to its routes."""
     vnis = {tunnel.vni for tunnel in path.tunnels} | ({path.mesh.vni} if path.mesh else set())
     if not vnis:
         return _table("inet", GUARD_TABLE)
     tunneled = f"udp dport {path.port} @th,96,24 {_listed(sorted(vnis))}"
+    encrypted = [tunnel.vni for tunnel in path.tunnels if tunnel.is_encrypted]
+    private = f"udp dport {path.port} @th,96,24 {_listed(encrypted)}"
+    only_wire = f"""
+        chain wire_in {{ type filter hook input priority -2; iifname != "{WIRE_LINK}" {private} drop; }}
+        chain wire_out {{ type filter hook output priority -2; oifname != "{WIRE_LINK}" {private} drop; }}
+        chain wire_through {{ type filter hook forward priority -2; oifname "{WIRE_LINK}" drop; }}"""
     nodes = _listed(sorted({peer.address for peer in (path.own, *path.peers) if peer.address}) or ["127.0.0.1"])
     return _table(
         "inet",
@@ -66,10 +76,14 @@ def guard_rules(path: DataPath) -> str:
         chain raw {{ type filter hook prerouting priority -300; iifname "{OVERLAY_BRIDGE}*" notrack; }}
         chain input {{ type filter hook input priority -1;
             iifname "{OVERLAY_BRIDGE}*" drop
+            iifname "{WIRE_LINK}" {tunneled} accept
+            iifname "{WIRE_LINK}" drop
             {tunneled} ip saddr != @nodes drop
+            {"" if behind_nat else f"{tunneled} ip daddr != @nodes drop"}
             {tunneled} meta iifkind "bridge" fib saddr . iif oif missing drop
         }}
-        chain forward {{ type filter hook forward priority -1; udp dport {path.port} ip daddr @nodes drop; }}""",
+        chain forward {{ type filter hook forward priority -1; udp dport {path.port} ip daddr @nodes drop; }}
+        {only_wire if encrypted else ""}""",
     )
 
 
@@ -82,16 +96,24 @@ def mesh_targets(port: MeshPort) -> list[tuple[str, int]]:
     return [*((endpoint.ipv4_address, port.target_port) for endpoint in port.local), *remote]
 
 
+def _port_rules(ports: Iterable[MeshPort]) -> str:
+    """Ports that keep their number and lead to the same tasks share one rule, because a range may have thousands."""
+    groups: dict[tuple[str, tuple[str, ...]], list[int]] = {}
+    for port in ports:
+        is_kept = port.port == port.target_port
+        if targets := tuple(address if is_kept else f"{address} . {number}" for address, number in mesh_targets(port)):
+            groups.setdefault((port.protocol, targets), []).append(port.port)
+    return "".join(
+        f"{protocol} dport {_listed(numbers)} dnat ip to {_in_turn(targets)}\n"
+        for (protocol, targets), numbers in groups.items()
+    )
+
+
 def mesh_rules(path: DataPath) -> str:
     mesh = path.mesh
     if mesh is None:
         return _table("ip", MESH_TABLE)
-    here = anywhere = ""
-    for port in mesh.ports:
-        targets = [f"{address} . {number}" for address, number in mesh_targets(port)]
-        match = f"{port.protocol} dport {port.port} dnat ip to"
-        here += f"{match} {_in_turn(targets[: len(port.local)])}\n" if port.local else ""
-        anywhere += f"{match} {_in_turn(targets)}\n" if targets else ""
+    here, anywhere = _port_rules(replace(port, remote={}) for port in mesh.ports), _port_rules(mesh.ports)
     subnets = map(ipaddress.IPv4Network, ("127.0.0.0/8", *mesh.hidden, *(peer.address for peer in path.peers)))
     own = mesh_address(path.own.number)
     is_usable = path.own.address and not any(overlap(path.own.address, subnet) for subnet in mesh.hidden)

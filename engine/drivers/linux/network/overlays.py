@@ -12,28 +12,35 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+import trio
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from msgspec.structs import replace
 
 from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, VirtualIPs
+from engine.aggregates.values.endpoints import PublishedPort
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE
-from engine.drivers.linux.network import conntrack, links, marks, namespaces, netlink
+from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE, VXLAN_BYTES
+from engine.drivers.linux.network import conntrack, hostports, links, marks, namespaces, netlink
 from engine.drivers.linux.network import overlay_rules as rules
+from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import veth_name
 from engine.drivers.linux.network.libnftables import Nftables
 from engine.drivers.linux.network.ruleset import MESH_LINK
 from engine.drivers.linux.network.state import Kernel
+from engine.drivers.linux.network.userland_proxy import Relays
 from engine.drivers.linux.network.vxlan import VxlanLink, VxlanSettings, route_request, rule_request, transact_unless
+from engine.drivers.linux.network.wireguard import WIRE_LINK, WireGuardLink, wire_address, wireguard_family
 from engine.errors import PortError
 
 RETURN_TABLE = 4789
 """The routing table of replies to connections that another node has passed on."""
+_LOOPBACK = "127.0.0.1"
 _TUNNEL = "vx-"
 _FILTERS_BRIDGES = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
 class LinuxOverlays:
-    """Except for the two methods of the port, everything runs on the link thread."""
+    """Except for the methods of the port and `_relay`, everything runs on the link thread."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -43,9 +50,38 @@ class LinuxOverlays:
         self._bound: dict[str, socket.socket] = {}
         self._udp_targets: dict[int, set[str]] = {}
         self._hairpins: set[str] = set()
+        self._wire: WireGuardLink | None = None
+        self._relays = Relays()
+        self._relayed: dict[str, tuple[Reservation, trio.CancelScope]] = {}
+
+    async def use_key(self, private_key: bytes) -> bytes:
+        if not await self._kernel.links.call(wireguard_family):
+            return b""
+        self._wire = WireGuardLink(self._kernel.route, private_key)
+        return X25519PrivateKey.from_private_bytes(private_key).public_key().public_bytes_raw()
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:
-        return await self._kernel.links.call(lambda: self._apply(path))
+        problems = await self._kernel.links.call(lambda: self._apply(path))
+        ports = path.mesh.ports if path.mesh and self._kernel.options.relays else ()
+        self._relay({port.place: port for port in ports if port.place in self._bound and (port.local or port.remote)})
+        return problems
+
+    def _relay(self, ports: Mapping[str, MeshPort]) -> None:
+        """Pass clients with IPv6 on to the mesh, as for the port of a container that has only IPv4."""
+        assert self._kernel.nursery is not None, "the driver is running"
+        for place in self._relayed.keys() - ports.keys():
+            reservation, scope = self._relayed.pop(place)
+            scope.cancel()
+            reservation.close()
+        for port in (port for place, port in ports.items() if place not in self._relayed):
+            published = PublishedPort(
+                host_ip="::", host_port=port.port, container_port=port.port, protocol=port.protocol
+            )
+            with contextlib.suppress(PortError):  # Another program serves this port for IPv6.
+                held = hostports.reserve(published, _LOOPBACK, relayed=True)
+                if held is not None and held.socket is not None:
+                    self._relayed[port.place] = held, (scope := trio.CancelScope())
+                    self._kernel.nursery.start_soon(self._relays.run, scope, held.socket, (_LOOPBACK, port.port))
 
     async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
         def write() -> None:
@@ -72,12 +108,10 @@ class LinuxOverlays:
             }
             self._rules = {table: self._rules.get(table, "") for table in tables}
             self._keep_links(self._wanted_links(path))
-            self._write(nft, ("inet", rules.GUARD_TABLE), rules.guard_rules(path))
-            for tunnel in path.tunnels if path.peers else ():
-                with _noted(problems, [tunnel.network_id], f"set up VXLAN {tunnel.vni} on port {path.port}"):
-                    link = self._links[_TUNNEL + short(tunnel.network_id)]
-                    link.ensure()
-                    link.set_neighbours({key: (mac, peer.address) for key, (mac, peer) in tunnel.remotes.items()})
+            self._write(
+                nft, ("inet", rules.GUARD_TABLE), rules.guard_rules(path, behind_nat=not _is_own(path.own.address))
+            )
+            self._connect_tunnels(path, problems)
             with _noted(problems, places, "set up the routing mesh"):
                 ports = self._bind(path.mesh.ports if path.mesh else (), problems)
                 self._connect_mesh(nft, path)
@@ -95,10 +129,12 @@ class LinuxOverlays:
     def _wanted_links(self, path: DataPath) -> dict[str, VxlanSettings]:
         if not path.peers:
             return {}
-        common = partial(VxlanSettings, port=path.port, source=path.own.address if _is_own(path.own.address) else "")
+        source = path.own.address if _is_own(path.own.address) else ""
+        common = partial(VxlanSettings, port=path.port, source=source)
         wanted = {
             _TUNNEL + short(each.network_id): common(
                 vni=each.vni,
+                source=wire_address(path.own.number) if each.is_encrypted else source,
                 mtu=each.mtu,
                 bridge=OVERLAY_BRIDGE + short(each.network_id),
                 alias=marks.alias(each.network_id, self._kernel.options.engine_id),
@@ -131,6 +167,26 @@ class LinuxOverlays:
         self._inherited.clear()
         for name in wanted.keys() - self._links.keys():
             self._links[name] = VxlanLink(route, name, wanted[name])
+
+    def _connect_tunnels(self, path: DataPath, problems: dict[str, str]) -> None:
+        route, encrypted = self._kernel.route, [tunnel for tunnel in path.tunnels if tunnel.is_encrypted]
+        with _noted(problems, [tunnel.network_id for tunnel in encrypted], "encrypt the network"):
+            if encrypted and self._wire is None:
+                raise PortError("encrypt", "the kernel of this node has no WireGuard")
+            if encrypted and path.peers and self._wire is not None:
+                self._wire.ensure(path, max(tunnel.mtu for tunnel in encrypted) + VXLAN_BYTES)
+            elif unused := links.find(route, WIRE_LINK):
+                netlink.transact(route, [links.delete_link_at(unused.index)])
+        for tunnel in path.tunnels if path.peers else ():
+            with _noted(problems, [tunnel.network_id], f"set up VXLAN {tunnel.vni} on port {path.port}"):
+                link = self._links[_TUNNEL + short(tunnel.network_id)]
+                link.ensure()
+                link.set_neighbours(
+                    {
+                        inner: (mac, wire_address(peer.number) if tunnel.is_encrypted else peer.address)
+                        for inner, (mac, peer) in tunnel.remotes.items()
+                    }
+                )
 
     def _connect_mesh(self, nft: Nftables, path: DataPath) -> None:
         link, route, table = self._links.get(MESH_LINK), self._kernel.route, ("netdev", rules.MESH_TABLE)

@@ -19,6 +19,7 @@ from engine.aggregates.values import endpoint_options
 from engine.aggregates.values.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network_drivers import OVERLAY
 from engine.drivers.linux.network import hostports, links, namespaces, netlink, networks
 from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import (
@@ -317,8 +318,10 @@ class LinuxSandboxes:
     def _leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
         self._kernel.firewall.withdraw([each for join in joins for each in publications_of(join)])
         self._close_between(joins)
-        if not sandbox_gone:
-            for join in joins:
+        for join in joins:
+            # Sockets that are closing may keep a namespace for minutes. On an overlay network its address is soon
+            # another container's, whose packets it would take.
+            if not sandbox_gone or join.network.driver == OVERLAY.name:
                 if is_bridged(join):
                     self._delete(veth_name(join.endpoint.endpoint_id))
                 else:

@@ -1,0 +1,113 @@
+"""The port `Overlays` between two hosts. The encrypted case needs WireGuard, which `make guest` has."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import subprocess
+from collections.abc import AsyncIterator
+
+import pytest
+from msgspec.structs import replace
+
+from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
+from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.drivers.linux.network import namespaces
+from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.linux.network.networks import bridge_name
+from engine.drivers.linux.network.overlay_rules import mesh_rules
+from engine.drivers.linux.network.state import NetworkingOptions
+from engine.drivers.linux.network.wireguard import wireguard_family
+from engine.drivers.ports.network import NetworkSpec
+from tests.support.netns import HOST_ADDRESS, OUTSIDE_ADDRESS, World, link_names, open_world, running
+
+pytestmark = pytest.mark.root
+NETWORK = NetworkSpec(network_id=NetworkID("z" * 25), name="net", driver="overlay", internal=True)
+ALL_PROTOCOLS = 3
+
+
+class Side:
+    """A host with one container, at 10.0.1.<number>."""
+
+    async def begin(self, world: World, networking: LinuxNetworking, number: int, address: str) -> Side:
+        self.overlays = networking.overlays()
+        self.peer = DataPeer(number, address, await self.overlays.use_key(os.urandom(32)))
+        key = ContainerID(str(number) * 64)
+        join = world.plan_join(replace(NETWORK, subnets=("10.0.1.0/24",), gateways=("",)), key, number)
+        self.endpoint, self.fd = join.endpoint, await networking.sandboxes.open(key, {})
+        await networking.networks.create(NETWORK)
+        await networking.sandboxes.join(key, self.fd, [join])
+        return self
+
+    def path_to(self, other: Side, encrypted: bool) -> DataPath:
+        remotes = {other.endpoint.ipv4_address: (other.endpoint.mac_address, other.peer)}
+        tunnel = Tunnel(network_id=NETWORK.network_id, vni=4097, mtu=1390, is_encrypted=encrypted, remotes=remotes)
+        return DataPath(own=self.peer, peers=(other.peer,), port=4789, tunnels=(tunnel,))
+
+
+@contextlib.asynccontextmanager
+async def two_hosts() -> AsyncIterator[tuple[World, Side, Side]]:
+    async with open_world() as world, contextlib.AsyncExitStack() as stack:
+        second = LinuxNetworking(NetworkingOptions(pool_size=1))
+        with open("/proc/thread-self/ns/net") as home, namespaces.entered(world.outside_fd, home.fileno()):
+            await stack.enter_async_context(running(second))
+        near = await Side().begin(world, world.networking, 1, HOST_ADDRESS)
+        far = await Side().begin(world, second, 2, OUTSIDE_ADDRESS)
+        stack.callback(os.close, near.fd)
+        stack.callback(os.close, far.fd)
+        yield world, near, far
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encrypted: bool) -> None:
+    """NET-31, NET-34."""
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        there, back = near.path_to(far, encrypted), far.path_to(near, encrypted)
+        assert await near.overlays.apply(there) == await far.overlays.apply(back) == {}
+        subprocess.run(["ip", "link", "delete", "vx-" + "z" * 12], check=True)
+        assert await near.overlays.apply(there) == {}
+        await near.overlays.balance(near.fd, {"10.0.1.100": ("10.0.1.2",), "10.0.1.101": ()})
+        await world.serve_tcp(far.fd, 80)
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+            tap.bind(("uplink", ALL_PROTOCOLS))
+            assert await world.ask_tcp(near.fd, "10.0.1.100", 80, within_s=30) == "80 10.0.1.1"
+            seen = b""
+            while select.select([tap], [], [], 0)[0]:
+                seen += tap.recv(1 << 16)
+        assert (b"80 10.0.1.1" in seen) != encrypted
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(near.fd, "10.0.1.101", 80, within_s=30)
+        if encrypted:  # A node that sends in the clear.
+            await near.overlays.apply(near.path_to(far, False))
+        else:  # A host that is no node.
+            await far.overlays.apply(replace(back, peers=(DataPeer(3, "10.99.0.3"),)))
+        with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
+            server.bind(("", 53))
+            client.sendto(b"?", ("10.0.1.2", 53))
+            assert not select.select([server], [], [], 0.2)[0]
+        assert await near.overlays.apply(DataPath()) == {}
+        assert not [name for name in link_names() if name.startswith(("vx-", "wg-"))]
+
+
+def udp() -> socket.socket:
+    return socket.socket(type=socket.SOCK_DGRAM)
+
+
+async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
+    """NET-33."""
+    async with open_world() as world:
+        gateway, overlays = await world.network(18), world.networking.overlays()
+        task = await world.container(gateway, 2)
+        local = (task.joins[0].endpoint,)
+        ports = tuple(MeshPort(protocol="tcp", port=port, target_port=port, local=local) for port in range(7000, 7100))
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        path = DataPath(own=DataPeer(1, HOST_ADDRESS), peers=(DataPeer(2, "10.99.0.3"),), port=4789, mesh=mesh)
+        assert await overlays.apply(path) == {}
+        assert mesh_rules(path).count("numgen") == 2
+        await world.serve_tcp(task.netns_fd, 7042)
+        assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 7042, within_s=30) == f"7042 {OUTSIDE_ADDRESS}"
+        await overlays.apply(DataPath())

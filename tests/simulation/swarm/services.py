@@ -1,0 +1,150 @@
+"""The swarm's simulation with services: `python -m tests.simulation --services SEED`.
+
+While engines, disks and networks fail, clients update and scale services, run jobs, and drain nodes. Afterwards the
+processes on the machines must be exactly the tasks that were asked for, no task may have been started twice, and
+removing the services must leave nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from engine.aggregates.task import Phase, container_of
+from engine.planning.services.draft import Freshness
+from tests.simulation import simulation
+from tests.simulation.lives import IMAGE, Cut
+from tests.simulation.machine import Behaviour
+from tests.simulation.simulation import Outcome
+from tests.simulation.swarm.hosts import Host
+from tests.simulation.swarm.simulation import SwarmSimulation
+from tests.simulation.swarm.swarm import Refused, must
+
+SETTLE_S = 120
+MODES = {
+    "web": {"Replicated": {"Replicas": 3}},
+    "each": {"Global": {}},
+    "job": {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 4}},
+}
+
+
+def run(seed: int, *, keep: Path | None = None) -> Outcome:
+    return simulation.run(seed, keep=keep, kind=ServiceSimulation)
+
+
+class ServiceSimulation(SwarmSimulation):
+    async def _begin(self, managers: int, workers: int) -> None:
+        await super()._begin(managers, workers)
+        first = self._swarm.hosts[0]
+        await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
+        await self._clients.create(first)
+        (self._secret,) = first.manager.views.secrets
+        for name in MODES:
+            await must(first, "POST", "/services/create", self._spec(name))
+
+    def _spec(self, name: str, *, wild: bool = False) -> dict[str, Any]:
+        r = self._random
+        behaviour = Behaviour(after_s=1.0 if name == "job" else None)
+        if wild:
+            behaviour = r.choice((behaviour, Behaviour(after_s=0.5, code=1), Behaviour(on_term=None)))
+        secret = {"SecretID": self._secret.id, "SecretName": self._secret.name, "File": {"Name": "key"}}
+        container = {"Image": IMAGE, "Args": behaviour.words, "StopGracePeriod": 10**9, "Secrets": [secret]}
+        task = {"ContainerSpec": container, "Networks": [{"Target": "net"}], "RestartPolicy": {"Delay": 10**9}}
+        spec = {"Name": name, "Mode": MODES[name], "TaskTemplate": task}
+        if name != "job":
+            action = r.choice(("pause", "rollback")) if wild else "continue"
+            spec["UpdateConfig"] = {
+                "Parallelism": 2,
+                "Order": r.choice(("stop-first", "start-first")),
+                "FailureAction": action,
+            }
+        if name == "web":
+            spec["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
+            spec["Mode"] = {"Replicated": {"Replicas": r.randrange(5)}} if wild else MODES[name]
+        return spec
+
+    async def _request(self) -> None:
+        r, host = self._random, self._some_manager()
+        if r.random() < 0.75:
+            await super()._request()
+            return
+        name, node_id = r.choice((*MODES, "")), r.choice(self._swarm.hosts).status.node_id
+        self._tell(f"{host.name}: change {name or node_id}")
+        with contextlib.suppress(Cut, Refused):
+            if name:
+                await _update(host, f"/services/{name}", self._spec(name, wild=True))
+            elif node_id:
+                await _update(host, f"/nodes/{node_id}", {"Availability": r.choice(("drain", "pause", "active"))})
+
+    async def _suffer_and_heal(self) -> None:
+        await super()._suffer_and_heal()
+        leader = self._swarm.leader
+        for node in leader.manager.views.nodes:
+            await _update(leader, f"/nodes/{node.id}", {"Availability": "active"})
+        for name in MODES:
+            await _update(leader, f"/services/{name}", self._spec(name))
+        await _until_none(self._differences)
+        for name in MODES:
+            await must(leader, "DELETE", f"/services/{name}")
+        await _until_none(self._leftovers)
+        begun = Counter(key[0] for host in self._swarm.hosts for key in host.machine.begun)
+        self._outcome.wrong += [
+            f"container {key} was started {count} times" for key, count in begun.items() if count > 1
+        ]
+        await self._swarm.come_to_rest()
+
+    def _differences(self) -> Iterator[str]:
+        views = self._swarm.leader.manager.views
+        for name, count, phase in (
+            ("web", 3, Phase.RUNNING),
+            ("each", sum(bool(host.status.node_id) for host in self._swarm.hosts), Phase.RUNNING),
+            ("job", 4, Phase.COMPLETE),
+        ):
+            service = views.services.find(name)
+            found = [
+                (task.seen.phase, Freshness(views, service).is_current(task))
+                for task in views.tasks.of(service.id)
+                if task.is_wanted
+            ]
+            if found != [(phase, True)] * count:
+                yield f"{name} has {found}, {service.update}"
+        for host in (host for host in self._swarm.hosts if host.status.node_id):
+            wanted = {
+                container_of(task.id)
+                for task in views.tasks.of(host.status.node_id)
+                if task.is_wanted and task.is_running
+            }
+            if wanted != {process.key[0] for process in host.machine.processes.values()}:
+                yield f"the processes of {host.name} are not its tasks"
+            mesh = host.machine.swarm.overlays.path.mesh
+            if mesh is None or [len(port.local) + sum(port.remote.values()) for port in mesh.ports] != [3]:
+                yield f"the mesh of {host.name} is {mesh}"
+
+    def _leftovers(self) -> Iterator[object]:
+        yield from self._swarm.leader.manager.views.services.keys()
+        for host in self._swarm.hosts:
+            views, drivers = host.engine.reactor_context.views, host.machine.swarm
+            yield from (
+                *views.containers.keys(),
+                *host.machine.processes,
+                *drivers.files.owners(),
+                *drivers.overlays.path.peers,
+            )
+            yield from (network.settings.name for network in views.networks if network.settings.of_swarm)
+
+
+async def _update(host: Host, path: str, changes: dict[str, Any]) -> None:
+    found = await must(host, "GET", path)
+    await must(host, "POST", f"{path}/update?version={found['Version']['Index']}", found["Spec"] | changes)
+
+
+async def _until_none(complaints: Callable[[], Iterator[object]]) -> None:
+    deadline = trio.current_time() + SETTLE_S
+    while found := list(complaints()):
+        assert trio.current_time() < deadline, found
+        await trio.sleep(0.5)
