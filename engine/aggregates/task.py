@@ -53,6 +53,11 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     pid: int = 0
     exit_code: int = 0
     ports: tuple[PortConfig, ...] = ()
+    is_unhealthy: bool = False
+    """It still runs, but is being stopped because of its health check."""
+
+    def follows(self, earlier: Observation) -> bool:
+        return (self.phase.rank, self.is_unhealthy) > (earlier.phase.rank, earlier.is_unhealthy)
 
 
 class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -231,6 +236,11 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.seen.phase is Phase.RUNNING
 
     @property
+    def serves(self) -> bool:
+        """Whether it gets the connections to its service."""
+        return self.is_wanted and self.is_running and not self.seen.is_unhealthy
+
+    @property
     def has_ended(self) -> bool:
         return self.status is TaskStatus.ENDED
 
@@ -277,7 +287,7 @@ def evolve(state: TaskState, event: TaskEvent) -> TaskState:
         case TaskWanted():
             return replace(state, desired=event.desired, given_up=event.given_up)
         case TaskReported() | TaskEnded():
-            running_at = event.at if event.seen.phase is Phase.RUNNING else state.running_at
+            running_at = state.running_at or (event.at if event.seen.phase is Phase.RUNNING else 0)
             return replace(state, seen=event.seen, seen_at=event.at, running_at=running_at)
         case TaskRemoved():
             return state
@@ -314,7 +324,7 @@ def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
                 return ()
             return (TaskWanted(at=at, desired=command.desired, reason=command.reason, given_up=command.given_up),)
         case ReportTask(seen=seen):
-            is_new = seen.phase.rank > state.seen.phase.rank if state.node_id else seen != state.seen
+            is_new = seen.follows(state.seen) if state.node_id else seen != state.seen
             if state.has_ended or command.node_id != state.node_id or not is_new:
                 return ()
             return (TaskEnded(at=at, seen=seen) if seen.phase.is_end else TaskReported(at=at, seen=seen),)

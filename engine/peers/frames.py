@@ -17,6 +17,7 @@ small, and each wait has a deadline. Does not know how a response is decided.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TypeVar
 
 import msgspec
@@ -135,6 +136,8 @@ class LogsWanted(msgspec.Struct, frozen=True, array_like=True, tag=True):
     query: LogQuery
     nodes: tuple[NodeID, ...] = ()
     history: str = ""
+    resume: Mapping[str, str] = {}
+    """For each task of which lines have arrived before, the time of the last one."""
 
 
 class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):

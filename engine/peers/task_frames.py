@@ -18,7 +18,10 @@ QUIET_S = 5.0
 REPORTS_MAX = 100
 ERROR_LENGTH_MAX = 1024
 ShortText = Annotated[str, msgspec.Meta(max_length=255)]
-ShortTexts = Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=64)]
+NAMES_MAX, NAME_LENGTH_MAX, ADDRESS_LENGTH_MAX = 16, 128, 45
+"""Every node of a network gets all its guests in one item."""
+GuestName = Annotated[str, msgspec.Meta(max_length=NAME_LENGTH_MAX, pattern="^[ -~]*$")]
+GuestAddress = Annotated[str, msgspec.Meta(max_length=ADDRESS_LENGTH_MAX)]
 
 
 class ItemChanges(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -37,9 +40,9 @@ class GuestReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A plain container is on a network, or has left it. network: its name or id. See `Guest` for wanted and names."""
 
     network: ShortText
-    container_id: ShortText
-    wanted: ShortTexts = ()
-    names: ShortTexts = ()
+    container_id: GuestName
+    wanted: Annotated[tuple[GuestAddress, ...], msgspec.Meta(max_length=2)] = ()
+    names: Annotated[tuple[GuestName, ...], msgspec.Meta(max_length=NAMES_MAX)] = ()
     has_left: bool = False
 
 

@@ -99,6 +99,21 @@ def test_a_task_runs_only_when_it_is_healthy_and_is_replaced_when_it_is_not(node
     node.wait_for(lambda: tasks(node, "sick", "starting"))
 
 
+def test_an_unhealthy_task_gets_no_requests_during_its_grace_period(node: Engine) -> None:
+    """SWM-29."""
+    create(
+        node,
+        "sick",
+        *HEALTHY,
+        *"--health-interval 100ms -p 8080:80 --restart-condition none --stop-signal WINCH --stop-grace-period 1h".split(),
+    )
+    name = container(*running(node, "sick", 1))
+    node.wait_for(lambda: ask(node.name, "127.0.0.1", 8080))
+    node.cli("exec", name, "rm", "/tmp/up")
+    node.wait_for(lambda: not ask(node.name, "127.0.0.1", 8080))
+    node.cli("kill", name)
+
+
 def test_a_job_runs_to_its_end_and_has_logs(node: Engine) -> None:
     """SWM-11, SWM-17."""
     node.cli(

@@ -166,6 +166,19 @@ def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
     manager.cli("node", "update", "--availability", "active", drained)
 
 
+def test_following_logs_continues_after_the_last_line_when_a_node_returns(hosts: Hosts) -> None:
+    """SWM-17."""
+    hosts[0].cli("swarm", "update", "--dispatcher-heartbeat", "1m")
+    create(hosts[0], "web", *on(hosts[3]), "--tty")
+    (task,) = running(hosts[0], "web", 1)
+    with hosts[1].answering("GET", "/services/web/logs?stdout=1&follow=1") as lines:
+        assert lines.readline().strip() == b"serving"
+        hosts[3].kill()
+        hosts[3].start()
+        hosts[3].cli("exec", container(task), "sh", "-c", "echo again > /proc/1/fd/1")
+        assert lines.readline().strip() == b"again"
+
+
 def test_each_completion_of_a_job_runs_once_although_leaders_fail(hosts: Hosts, tmp_path: Path) -> None:
     """SWM-11: moby/moby#53632. Long heartbeats keep the test independent of how fast engines return."""
     hosts[0].cli("swarm", "update", "--dispatcher-heartbeat", "1m")

@@ -17,7 +17,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.networks import bridge_name
-from engine.drivers.linux.network.overlay_rules import mesh_rules
+from engine.drivers.linux.network.overlay_rules import mesh_mac, mesh_rules
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.wireguard import wireguard_family
 from engine.drivers.ports.network import NetworkSpec
@@ -111,3 +111,27 @@ async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
         await world.serve_tcp(task.netns_fd, 7042)
         assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 7042, within_s=30) == f"7042 {OUTSIDE_ADDRESS}"
         await overlays.apply(DataPath())
+
+
+async def test_nothing_enters_a_tunnel_at_another_address_or_reaches_the_host_through_the_mesh() -> None:
+    async with two_hosts() as (world, near, far):
+        gateway = await world.network(18)
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
+        assert await near.overlays.apply(replace(near.path_to(far, False), mesh=mesh)) == {}
+        for vni, mac, inner, outer, place, arrives in (
+            (4097, near.endpoint.mac_address, "10.0.1.1", HOST_ADDRESS, near.fd, True),
+            (4097, near.endpoint.mac_address, "10.0.1.1", "172.18.0.1", near.fd, False),
+            (4096, mesh_mac(1), HOST_ADDRESS, HOST_ADDRESS, -1, False),
+        ):
+            with await world.inside(place, udp) as server, await world.inside(world.outside_fd, udp) as client:
+                server.bind(("", 53))
+                client.sendto(tunneled(vni, mac, "10.0.1.2" if place >= 0 else "240.0.0.2", inner), (outer, 4789))
+                assert bool(select.select([server], [], [], 30 if arrives else 0.2)[0]) == arrives
+
+
+def tunneled(vni: int, mac: str, source: str, target: str) -> bytes:
+    """Return VXLAN around an empty datagram to port 53."""
+    head, addresses = bytes.fromhex("4500001c000000004011"), socket.inet_aton(source) + socket.inet_aton(target)
+    checksum = -int.from_bytes(head + addresses) % 0xFFFF
+    ethernet = bytes.fromhex(f"08000000{vni:06x}00{mac.replace(':', '')}0242000000090800")
+    return ethernet + head + checksum.to_bytes(2) + addresses + bytes.fromhex("0035003500080000")

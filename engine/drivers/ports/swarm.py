@@ -19,7 +19,8 @@ class Overlays(Protocol):
     async def apply(self, path: DataPath) -> Mapping[str, str]:
         """Make the kernel match, and restore what somebody has removed. Open connections stay. Idempotent.
 
-        Returns what does not work, by the id of a network or the place of a port; the rest is applied.
+        Returns what does not work, by the id of a network or the place of a port ("" for a removal); the rest
+        is applied.
         """
         ...
 

@@ -103,9 +103,10 @@ class Assignments:
             items = kept[1] if kept is not None and kept[0] == inputs else _of_service(views, service)
             self._services[service.id] = inputs, items
             for key, item in items.items():
-                (self._everywhere if isinstance(item, PortsItem) else self._on_network.get(item.network_id, {}))[
-                    key
-                ] = item
+                audience = (
+                    self._everywhere if isinstance(item, PortsItem) else self._on_network.get(item.network_id, {})
+                )
+                audience[key] = item
         self._basis = basis
 
 
@@ -129,7 +130,7 @@ def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, Backend
     for task in views.tasks.of(service.id):
         if not task.occupies:
             continue
-        spec, serves = service.revisions[task.revision].spec, task.is_wanted and task.is_running
+        spec, serves = service.revisions[task.revision].spec, task.serves
         if serves and spec.needs_ingress:
             serving[task.node_id] += 1
         for network_id, addresses in task.addresses.items():

@@ -6,6 +6,7 @@ those before it, and a task is made, placed and given its addresses in one commi
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 from collections.abc import Iterable, Iterator
@@ -36,7 +37,7 @@ from engine.projections.cluster import ClusterViews
 T = TypeVar("T")
 SKEW_NS = 5 * SECOND_NS
 STEP_COMMANDS = 200
-"""A planner stops when it has added this many commands. The next plan continues."""
+"""A loop of a planner stops when it has added this many commands. The next plan continues."""
 
 
 class Freshness:
@@ -45,8 +46,10 @@ class Freshness:
     def __init__(self, views: ClusterViews, service: ServiceState) -> None:
         self._nodes = views.nodes
         self._placement = service.spec.placement
-        wanted = _essence(service.revisions[service.version])
-        self._alike = {key: each.spec.placement for key, each in service.revisions.items() if _essence(each) == wanted}
+        wanted = _task_settings(service.revisions[service.version])
+        self._alike = {
+            key: each.spec.placement for key, each in service.revisions.items() if _task_settings(each) == wanted
+        }
 
     def is_current(self, task: TaskState) -> bool:
         """New constraints alone do not replace a task whose node satisfies them."""
@@ -57,7 +60,7 @@ class Freshness:
         return node is None or not broken_constraint(node, self._placement)
 
 
-def _essence(revision: Revision) -> object:
+def _task_settings(revision: Revision) -> object:
     """Clients send back the defaults that `inspect` has inserted, which is no change."""
     spec = with_defaults(revision.spec)
     return (
@@ -68,8 +71,8 @@ def _essence(revision: Revision) -> object:
 
 
 class Draft:
-    """now: UTC ns. due_at: the earliest time that a planner waits for; 0 if there is none. is_short: whether the
-    service waits for something that another service may release."""
+    """now: UTC ns. due_at: the earliest time that a planner waits for; 0 if there is none. lacks_resources:
+    whether the service waits for something that another service may release."""
 
     def __init__(self, views: ClusterViews, service: ServiceState, now: int) -> None:
         self.views = views
@@ -77,7 +80,7 @@ class Draft:
         self.now = now
         self.is_current = Freshness(views, service).is_current
         self.due_at = 0
-        self.is_short = False
+        self.lacks_resources = False
         self.slots: dict[str, dict[TaskID, TaskState]] = {}
         """The tasks of each slot, oldest first."""
         for task in sorted(views.tasks.of(service.id), key=lambda task: task.serial):
@@ -117,7 +120,7 @@ class Draft:
         spec = self.service.spec
         return not spec.mode.is_global or is_eligible(self.views.nodes.get(slot), spec.placement)
 
-    def some(self, items: Iterable[T]) -> Iterator[T]:
+    def limited(self, items: Iterable[T]) -> Iterator[T]:
         """Yield items until the loop over them has added STEP_COMMANDS commands."""
         limit = len(self._commands) + STEP_COMMANDS
         return itertools.takewhile(lambda _: len(self._commands) < limit, items)
@@ -131,8 +134,8 @@ class Draft:
         return at <= self.now
 
     def change(self, command: services.ServiceCommands) -> None:
-        for event in services.decide(self.service, command):
-            self.service = services.DECIDER.evolve(self.service, event)
+        if events := services.decide(self.service, command):
+            self.service = functools.reduce(services.DECIDER.evolve, events, self.service)
             self.is_current = Freshness(self.views, self.service).is_current
             self._commands.append(command)
 
@@ -167,8 +170,8 @@ class Draft:
     def apply(self, slot: str, command: TaskCommands) -> None:
         """Add the command if it changes its task."""
         held, task_id = self.slots[slot], command.task_id
-        for event in tasks.decide(held[task_id], command):
-            held[task_id] = tasks.DECIDER.evolve(held[task_id], event)
+        if events := tasks.decide(held[task_id], command):
+            held[task_id] = functools.reduce(tasks.DECIDER.evolve, events, held[task_id])
             self._commands.append(command)
         if held[task_id].status is TaskStatus.REMOVED:
             del held[task_id]

@@ -16,7 +16,7 @@ ORPHANED_NS = 24 * HOUR_NS
 def evict(draft: Draft) -> None:
     """Shut down the tasks that cannot stay where they are. slots.py replaces them."""
     spec = draft.service.spec
-    for task in draft.some(draft.tasks):
+    for task in draft.limited(draft.tasks):
         if task.is_wanted and not task.has_ended and (reason := _objection(draft, task)):
             # The task of a job may have done its work, or may still do it. Only the policy can allow a second one.
             once = spec.mode.is_job and task.occupies and spec.restart.condition == "none"
@@ -49,7 +49,7 @@ def is_lost(draft: Draft, node: NodeState | None) -> bool:
 
 def end_unattended(draft: Draft) -> None:
     """End unwanted tasks whose end no node will report."""
-    for task in draft.some(draft.tasks):
+    for task in draft.limited(draft.tasks):
         if task.is_wanted or task.has_ended:
             continue
         node = draft.views.nodes.get(task.node_id)

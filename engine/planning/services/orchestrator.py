@@ -40,7 +40,7 @@ class _Idle(msgspec.Struct, frozen=True):
 
     inputs: object
     due_at: int
-    is_short: bool
+    lacks_resources: bool
 
 
 class Orchestrator:
@@ -73,15 +73,21 @@ class Orchestrator:
         service, idle = self._views.services.get(service_id), self._idle.pop(service_id, None)
         if service is None:
             return ()
-        if idle is None or 0 < idle.due_at <= now or idle.inputs != self._inputs(service, is_short=idle.is_short):
+        if (
+            idle is None
+            or 0 < idle.due_at <= now
+            or idle.inputs != self._inputs(service, lacks_resources=idle.lacks_resources)
+        ):
             draft = plan_service(self._views, service, now)
             if commands := draft.commands:
                 return commands
-            idle = _Idle(self._inputs(service, is_short=draft.is_short), draft.due_at, draft.is_short)
+            idle = _Idle(
+                self._inputs(service, lacks_resources=draft.lacks_resources), draft.due_at, draft.lacks_resources
+            )
         self._idle[service_id] = idle
         return ()
 
-    def _inputs(self, service: ServiceState, *, is_short: bool) -> object:
+    def _inputs(self, service: ServiceState, *, lacks_resources: bool) -> object:
         views = self._views
-        others = (views.tasks.revision, views.services.revision, views.networks.revision) if is_short else ()
+        others = (views.tasks.revision, views.services.revision, views.networks.revision) if lacks_resources else ()
         return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, others

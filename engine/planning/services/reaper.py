@@ -19,7 +19,7 @@ def reap(draft: Draft) -> None:
             old = age > 0 and 0 <= limit <= age and not task.is_wanted
             if task.has_ended and (gone or old or task.desired is Phase.REMOVE):
                 surplus.append(task)
-    for task in draft.some(reversed(surplus)):
+    for task in draft.limited(reversed(surplus)):
         draft.apply(task.slot, RemoveTask(task_id=task.id, at=draft.now))
     used = {task.revision for task in draft.tasks}
     if service.is_present:
@@ -30,5 +30,5 @@ def reap(draft: Draft) -> None:
 
 def remove_tasks(draft: Draft) -> None:
     """For a service that is being removed."""
-    for task in draft.some(draft.tasks):
+    for task in draft.limited(draft.tasks):
         draft.want(task, Phase.REMOVE, "the service was removed")

@@ -21,7 +21,7 @@ PREDECESSOR_NS = 60 * SECOND_NS
 def restart_ended(draft: Draft) -> None:
     """A completed task of a job stays wanted: it is the record of its completion."""
     is_job = draft.service.spec.mode.is_job
-    for task in draft.some(draft.tasks):
+    for task in draft.limited(draft.tasks):
         if not (task.is_wanted and task.has_ended):
             continue
         if is_job and (task.seen.phase is Phase.COMPLETE or task.revision != draft.service.version):
@@ -59,7 +59,7 @@ def _restart(draft: Draft, task: TaskState) -> None:
 
 def start_ready(draft: Draft) -> None:
     """Let a prepared task start when its delay is over and the earlier tasks of its slot have stopped."""
-    for task in draft.some(draft.tasks):
+    for task in draft.limited(draft.tasks):
         if task.desired is not Phase.READY or task.has_ended or not draft.has_waited(task.created_at, task.delay_ns):
             continue
         if not any(_is_stopping(draft, other) for other in draft.slots[task.slot].values()):

@@ -72,7 +72,7 @@ def watch_update(draft: Draft) -> None:
 
 
 def _is_new(draft: Draft, task: TaskState) -> bool:
-    """Whether the update answers for the task. Scaling a service in the middle of an update does not change that."""
+    """Whether the task belongs to the update. Scaling a service in the middle of an update does not change that."""
     return (
         task.is_wanted and draft.is_current(task) and (task.origin.by_update or task.revision == draft.service.version)
     )
@@ -101,7 +101,7 @@ def advance_update(draft: Draft) -> None:
         state = UpdateState.ROLLBACK_COMPLETED if back else UpdateState.COMPLETED
         message = "rollback completed" if back else "update completed"
         _move(draft, replace(progress, state=state, message=message, completed_at=draft.now))
-    for slot in draft.some(waiting[: max(0, policy.parallelism - busy)] if policy.parallelism else waiting):
+    for slot in draft.limited(waiting[: max(0, policy.parallelism - busy)] if policy.parallelism else waiting):
         _replace(draft, slot, starts_first=policy.order == "start-first")
 
 
@@ -118,7 +118,7 @@ def _replace(draft: Draft, slot: str, *, starts_first: bool) -> None:
 
 def _hand_over(draft: Draft) -> None:
     """Once a task of the current spec runs, shut down the others of its slot."""
-    for slot in draft.some(slot for slot, tasks in draft.slots.items() if len(tasks) > 1):
+    for slot in draft.limited(slot for slot, tasks in draft.slots.items() if len(tasks) > 1):
         wanted = draft.wanted(slot)
         heir = next((task for task in wanted if task.is_running and draft.is_current(task)), None)
         for task in wanted:

@@ -160,8 +160,8 @@ def schedule(draft: Draft) -> None:
         for revision in sorted({task.revision for task in pending}):
             _place(draft, [task for task in pending if task.revision == revision], candidates, book)
     except Rejected as shortage:
-        draft.is_short = True
-        for task in draft.some(task for task in _pending(draft) if not task.seen.error.startswith("no suitable")):
+        draft.lacks_resources = True
+        for task in draft.limited(task for task in _pending(draft) if not task.seen.error.startswith("no suitable")):
             draft.report(task, Phase.PENDING, shortage.message)
 
 
@@ -188,14 +188,14 @@ def _place(draft: Draft, tasks: Sequence[TaskState], candidates: Mapping[str, Ca
     needs = Needs(spec, placement, [network.settings for network in networks])
     tree = SpreadTree(list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences])
     refusal = ""
-    for task in draft.some(tasks):
+    for task in draft.limited(tasks):
         among: Collection[Candidate] = candidates.values()
         if spec.mode.is_global:
             among = own = [candidates[task.slot]] if task.slot in candidates else []
             tree, refusal = SpreadTree(own, ()), ""
         found = tree.take(needs)
         if found is None:
-            draft.is_short, refusal = True, refusal or needs.explain(among)
+            draft.lacks_resources, refusal = True, refusal or needs.explain(among)
             draft.report(task, Phase.PENDING, refusal)
             continue
         try:

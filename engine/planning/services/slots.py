@@ -24,7 +24,7 @@ def fill_slots(draft: Draft) -> None:
         vacant = [slot for slot in map(str, range(mode.slots)) if _is_vacant(draft, slot)][:room]
     else:
         vacant = [slot for slot in _replicas(draft, mode.slots) if _is_vacant(draft, slot)]
-    for slot in draft.some(vacant):
+    for slot in draft.limited(vacant):
         last = draft.newest(slot)
         if last is None:
             draft.create(slot, Phase.RUNNING, TaskOrigin(reason=f"the {mode.name} service has a new slot"))
@@ -40,7 +40,7 @@ def _is_vacant(draft: Draft, slot: str) -> bool:
 def _clear_earlier_runs(draft: Draft) -> bool:
     """Return whether all tasks of the job's earlier runs are being removed."""
     version = draft.service.version
-    for task in draft.some(draft.tasks):
+    for task in draft.limited(draft.tasks):
         if task.revision != version:
             draft.want(task, Phase.REMOVE, "the job runs again")
     return all(task.revision == version or task.desired is Phase.REMOVE for task in draft.tasks)
@@ -60,7 +60,7 @@ def _replicas(draft: Draft, count: int) -> list[str]:
         on_node[node_id] += 1
         ranks[slot] = (not node_id, on_node[node_id])
     used.sort(key=ranks.__getitem__)
-    for slot in draft.some(reversed(used[count:])):
+    for slot in draft.limited(reversed(used[count:])):
         for task in list(draft.slots[slot].values()):
             draft.want(task, Phase.REMOVE, f"the service was scaled to {count}")
     return used[:count]

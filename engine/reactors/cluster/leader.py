@@ -21,7 +21,7 @@ from engine.aggregates.values.cluster import Role
 from engine.bulkhead import run_forever
 from engine.errors import PortError
 from engine.raft.messages import PeerID
-from engine.reactors.services.orchestration import orchestrate
+from engine.reactors.services.leader_loop import orchestrate
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager

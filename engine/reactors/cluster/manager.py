@@ -50,7 +50,7 @@ from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
 from engine.reactors.cluster.sessions import Sessions
 from engine.reactors.cluster.settings import Settings
-from engine.reactors.services.access import ManagerServices
+from engine.reactors.services.manager_side import ManagerServices
 
 S = TypeVar("S")
 READ_S = 2.0

@@ -15,7 +15,7 @@ from engine.peers.frames import Orders
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.identity import NodeIdentity
-from engine.reactors.services.access import RemoteManagers
+from engine.reactors.services.manager_side import RemoteManagers
 
 
 class Worker:

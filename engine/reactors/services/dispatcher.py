@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command, Rejected
 from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest
-from engine.aggregates.task import Phase, ReportTask
+from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.clock import Clock
@@ -36,6 +36,8 @@ LEADERLESS_S = 4.0
 GATHER_S = 0.005
 """The pause after each look at all nodes, in addition to the time that the look took."""
 NODES_AT_ONCE = 64
+GUEST_S = 0.02
+"""The pause after each report of a guest, which limits how fast one node can fill the log."""
 MAIL_MAX = 256
 GUESTS_MAX = 1024
 """Of one node on one network: as many as a bridge has ports."""
@@ -127,19 +129,29 @@ class Dispatcher:
             message = await link.frames.receive(FROM_NODE)
             if isinstance(message, GuestReport):
                 link.post(await self._record_guest(message, node_id, cause))
+                await trio.sleep(GUEST_S)
                 continue
             commands = [
                 ReportTask(
                     task_id=task_id,
                     at=self._clock.now_ns(),
                     node_id=node_id,
-                    seen=replace(seen, error=seen.error[:ERROR_LENGTH_MAX]),
+                    seen=self._bounded(task, seen),
                 )
                 for task_id, seen in message.seen.items()
-                if self._views.tasks.get(task_id) is not None and seen.phase.rank <= Phase.REJECTED.rank
+                if (task := self._views.tasks.get(task_id)) and seen.phase.rank <= Phase.REJECTED.rank
             ]
             if commands:
                 await self._log.execute(*commands, cause=cause)
+
+    def _bounded(self, task: TaskState, seen: Observation) -> Observation:
+        """Cut what a node can make as long as it likes. Each port of the spec may be published for IPv4 and IPv6."""
+        asked = self._views.services.find(task.service_id).revisions[task.revision].spec.endpoint.ports
+        ports = (
+            replace(port, name="", protocol=port.protocol[:4], publish_mode="host")
+            for port in seen.ports[: 2 * len(asked)]
+        )
+        return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports))
 
     async def _record_guest(self, report: GuestReport, node_id: NodeID, cause: Cause) -> GuestAnswer:
         await self._log.read_index()  # The network may just have been created on another manager.

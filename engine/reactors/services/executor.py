@@ -74,7 +74,7 @@ class Executor:
         tasks, earlier = assigned.all(TaskItem), before.all(TaskItem) if before is not None else {}
         changed = {key for key in tasks.keys() | earlier.keys() if tasks.get(key) != earlier.get(key)}
         if before is None:
-            changed |= {*map(task_of, self._context.views.containers), *self._files.owners()} - {"", ROUTES}
+            changed |= local_tasks(self._context)
         for task_id in map(TaskID, sorted(changed)):
             if task_id in self._preparing and not (task_id in tasks and tasks[task_id].task.is_wanted):
                 self._preparing[task_id].cancel()
@@ -117,6 +117,8 @@ class Executor:
         exists = container.status is not Status.ABSENT
         if task.id in self._rejections and not container.run:
             return Observation(phase=Phase.REJECTED, error=self._rejections[task.id], has_container=exists)
+        if task.is_running and container.alive and container.health.status is HealthStatus.UNHEALTHY:
+            return replace(task.seen, is_unhealthy=True)
         if exists:
             return observe(container, is_wanted=task.is_wanted)
         if not task.is_wanted:
@@ -216,6 +218,11 @@ class _Pull:
     def __init__(self) -> None:
         self.lock = trio.Lock()
         self.error: str | None = None
+
+
+def local_tasks(context: ReactorContext) -> set[str]:
+    """Return the tasks of which this node has a container or files."""
+    return {*map(task_of, context.views.containers), *context.ports.swarm().files.owners()} - {"", ROUTES}
 
 
 async def remove_task(context: ReactorContext, task_id: TaskID, patience_s: float = math.inf) -> None:

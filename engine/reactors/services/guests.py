@@ -17,16 +17,17 @@ from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
-from engine.peers.task_frames import GuestAnswer, GuestReport
+from engine.peers.task_frames import ADDRESS_LENGTH_MAX, NAME_LENGTH_MAX, NAMES_MAX, GuestAnswer, GuestReport
 from engine.planning.services.containers import with_addresses
 from engine.planning.services.items import Assigned, NetworkItem
-from engine.planning.services.specs import unsupported
+from engine.planning.services.specs import require, unsupported
 from engine.reactors.base import ReactorContext
 from engine.reactors.services.router import Router
 from engine.reactors.services.waiting import Notifier
 
 ATTACH_S = 20.0
-NAMES_MAX, NAME_LENGTH_MAX = 64, 255
+ALIASES_MAX = NAMES_MAX - 3
+"""A container also has its name, its short id and its hostname."""
 
 
 class Guests:
@@ -47,7 +48,7 @@ class Guests:
         """Yield the endpoints that the container needs, by the names of their networks. Its addresses are released
         after the block unless it has those endpoints then. Raises Rejected and PortError."""
         ipam = config.ipam_config or EndpointIPAMConfig()
-        wanted = tuple(each[:NAME_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
+        wanted = tuple(each[:ADDRESS_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
         report = GuestReport(network[:NAME_LENGTH_MAX], container_id, wanted)
         self._asked[report] = None
         self._changed.notify()
@@ -64,8 +65,9 @@ class Guests:
             await self._router.ready([network.id])
             if not network.vni:
                 return {network.name: config}
+            require(len(config.aliases or ()) <= ALIASES_MAX, f"at most {ALIASES_MAX} aliases are allowed")
             if config.mac_address:
-                raise unsupported("MAC addresses of one's own on overlay networks")
+                raise unsupported("custom MAC addresses on overlay networks")
             outward = {} if network.settings.internal else {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)}
             return {network.name: with_addresses(config, network.guests[report.container_id].addresses), **outward}
         raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")
@@ -101,7 +103,11 @@ class Guests:
                 )
                 local = views.networks.get(network_id)
                 endpoint = local.endpoints.get(container.container_id) if local is not None else None
-                names = tuple(name for name in (endpoint.dns_names if endpoint else ()) if len(name) <= NAME_LENGTH_MAX)
+                names = tuple(
+                    name
+                    for name in (endpoint.dns_names if endpoint else ())
+                    if len(name) <= NAME_LENGTH_MAX and name.isascii() and name.isprintable()
+                )
                 if all(each.name != item.network.name for each in attachments):
                     found.append(GuestReport(network_id, key, has_left=True))
                 elif names[:NAMES_MAX] != guest.names:

@@ -7,7 +7,6 @@ to this manager, so their lines hold up nothing else. A slow client slows the no
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import TYPE_CHECKING
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.node import NodeStatus
 from engine.aggregates.values.cluster import ID_BYTES, NodeID, new_id
-from engine.drivers.ports.logs import ALL_LINES, LogEntry, LogQuery
+from engine.drivers.ports.logs import LogEntry, LogQuery
 from engine.errors import PortError
 from engine.peers.frames import Frames, LogsWanted
 from engine.peers.task_frames import LOG_LINES, LogLines
@@ -30,21 +29,21 @@ if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
 
 ERRORS_MAX = 20
+TIME_LENGTH = 40
 ASK_AGAIN_S = 1.0
 ANSWER_S = 5.0
 """Without `follow`, the logs of a node that has not connected by then are reported as missing."""
 
 
 class _Subscription:
-    """connected: the nodes that send now. finished: those that have sent everything. resume_ns: when the last lines of
-    a node arrived, from where it continues after an interruption."""
+    """connected: the nodes that send now. finished: those that have sent everything. resume: see `LogsWanted`."""
 
     def __init__(self, wanted: LogsWanted) -> None:
         self.wanted = wanted
         self.sender, self.receiver = trio.open_memory_channel[tuple[NodeID, LogLines]](0)
         self.connected: set[NodeID] = set()
         self.finished: set[NodeID] = set()
-        self.resume_ns: dict[NodeID, int] = {}
+        self.resume: dict[str, str] = {}
         self.changed = Notifier()
         self.closed = trio.Event()
 
@@ -95,8 +94,8 @@ class LogBroker:
 
         def missing() -> list[NodeID]:
             nodes = self._nodes(wanted) - subscription.connected - subscription.finished
-            if not wanted.query.follow:
-                nodes = nodes - subscription.resume_ns.keys() if trio.current_time() < deadline else set()
+            if not wanted.query.follow and trio.current_time() > deadline:
+                return []
             return sorted(key for key in nodes if (node := views.nodes.get(key)) and node.status is NodeStatus.READY)
 
         def goes_on() -> bool:
@@ -108,9 +107,11 @@ class LogBroker:
 
         async with subscription.sender, trio.open_nursery() as asking:
             while goes_on():
-                for since, nodes in itertools.groupby(missing(), subscription.resume_ns.get):
-                    query = replace(wanted.query, since_ns=since, tail=ALL_LINES) if since else wanted.query
-                    self._ask(replace(wanted, nodes=tuple(nodes), query=query), asking)
+                if nodes := missing():
+                    resume = subscription.resume = {
+                        key: at for key, at in subscription.resume.items() if views.tasks.get(key)
+                    }
+                    self._ask(replace(wanted, nodes=tuple(nodes), resume=dict(resume)), asking)
                 with trio.move_on_after(ASK_AGAIN_S):
                     while goes_on():
                         await subscription.changed.next.wait()
@@ -136,8 +137,13 @@ class LogBroker:
         async def receive() -> None:
             with contextlib.suppress(trio.ClosedResourceError):
                 while (batch := await frames.receive(LOG_LINES)) is not None:
-                    await subscription.sender.send((node_id, batch))
-                    subscription.resume_ns[node_id] = self._manager.now_ns()
+                    task = self._manager.views.tasks.get(batch.task_id)
+                    if task is not None and (task.node_id, task.service_id) == (
+                        node_id,
+                        subscription.wanted.service_id,
+                    ):
+                        await subscription.sender.send((node_id, batch))
+                        subscription.resume.update((task.id, time[:TIME_LENGTH]) for _, _, time, _ in batch.lines[-1:])
                     await frames.send(True)
                 subscription.finished.add(node_id)
 

@@ -22,7 +22,7 @@ from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.drivers.ports.network import NameRecord
 from engine.errors import PortError
 from engine.planning.services.items import Assigned, FileItem, NetworkItem, PortsItem, RouteItem, SpecItem, TaskItem
-from engine.planning.services.routes import OverlayPlan, plan_data_path, plan_overlays
+from engine.planning.services.node_network import OverlayPlan, plan_data_path, plan_overlays
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.services.local_networks import LocalNetworks
@@ -30,6 +30,8 @@ from engine.reactors.services.waiting import Notifier
 
 ROUTES = "routes"
 """The owner and the name of that file."""
+NAMESAKE_S = 15.0
+"""How long a network waits for the containers of a removed one with its name. The default grace period is 10 s."""
 CHECK_S = 10.0
 """How often the kernel is compared with the assignments, and what has failed is tried again."""
 _SAVED: msgspec.msgpack.Decoder[dict[str, TaskItem | RouteItem]] = msgspec.msgpack.Decoder(
@@ -47,13 +49,13 @@ class Router:
         self._drivers = context.ports.swarm()
         self._assigned: Assigned | None = None
         self._applied: DataPath | None = None
-        self._failed: dict[str, str] = {}
-        self._problems: Mapping[str, str] = {}
+        self._creation_errors: dict[str, str] = {}
+        self._kernel_errors: Mapping[str, str] = {}
         self._wanted = Notifier()
         self._settled = Notifier()
         self._generation = self._applied_generation = 0
         self._joinable: Collection[str] = ()
-        self._retries = False
+        self._retry_is_due = False
 
     def assign(self, assigned: Assigned) -> None:
         self._assigned = assigned
@@ -67,24 +69,30 @@ class Router:
     async def ready(self, network_ids: Collection[str], places: Collection[str] = ()) -> None:
         """Return when the assignments of this moment are applied, and these networks can be joined. Raises PortError if
         one of them, or of the mesh's ports, does not work."""
-        generation = self._generation
+        generation, deadline = self._generation, trio.current_time() + NAMESAKE_S
         while True:
             if self._applied_generation >= generation and self._assigned is not None:
                 for key in (*network_ids, *places, *([GATEWAY_NETWORK] if network_ids or places else [])):
-                    if problem := self._failed.get(key) or self._problems.get(key):
+                    if problem := self._creation_errors.get(key) or self._kernel_errors.get(key):
                         raise PortError("prepare the network", problem)
                 if all(key in self._joinable or key not in self._assigned.items for key in network_ids):
                     return
-            await self._settled.next.wait()
+                if trio.current_time() >= deadline:
+                    raise PortError(
+                        "prepare the network", "a removed network of the same name still has containers on this node"
+                    )
+            with trio.move_on_after(NAMESAKE_S / 10):
+                await self._settled.next.wait()
 
     async def run(self) -> None:
         """Until cancelled."""
-        saved = self._drivers.files.read(ROUTES, ROUTES)
+        saved, remembered = self._drivers.files.read(ROUTES, ROUTES), None
         if saved is None:
             self._applied = DataPath()
         else:
             with contextlib.suppress(msgspec.MsgspecError):  # Another version has written it.
-                await self._route(Assigned(_SAVED.decode(saved)))
+                remembered = Assigned(_SAVED.decode(saved))
+                await self._route(remembered)
         check_at = trio.current_time() + CHECK_S
         while True:
             wanted, generation = self._wanted.next, self._generation
@@ -94,11 +102,15 @@ class Router:
                 self._joinable = frozenset(self._context.views.networks.keys())
                 self._applied_generation = generation
                 self._settled.notify()
-                await self._balance()
-            with trio.move_on_at(check_at if self._failed or self._applied != DataPath() else math.inf) as quiet:
+            elif remembered is not None:
+                await self._route(remembered)
+            await self._balance()
+            with trio.move_on_at(
+                check_at if self._creation_errors or self._applied != DataPath() else math.inf
+            ) as quiet:
                 await wanted.wait()
             if quiet.cancelled_caught:
-                check_at, self._applied, self._retries = trio.current_time() + CHECK_S, None, True
+                check_at, self._applied, self._retry_is_due = trio.current_time() + CHECK_S, None, True
 
     async def clear(self) -> None:
         """Remove everything, because the node has left its cluster."""
@@ -114,14 +126,16 @@ class Router:
         if assigned.all(PortsItem) or any(item.network.vni for item in networks.values()):
             steps[GATEWAY_NETWORK] = partial(self._local.ensure_gateway)
         # A failure is an event of the node's log, which wakes this loop. It is tried again only at the next check.
-        failed = {} if self._retries else {key: words for key, words in self._failed.items() if key in steps}
+        failed = (
+            {} if self._retry_is_due else {key: words for key, words in self._creation_errors.items() if key in steps}
+        )
         for key, step in steps.items():
             try:
                 if key not in failed:
                     await step()
             except (Rejected, PortError) as error:
                 failed[key] = error.message
-        self._failed, self._retries = failed, False
+        self._creation_errors, self._retry_is_due = failed, False
 
     async def _route(self, assigned: Assigned) -> None:
         local, files = self._context.views.networks, self._drivers.files
@@ -135,10 +149,10 @@ class Router:
         if path == self._applied:
             return
         problems = await self._drivers.overlays.apply(path)
-        for problem in set(problems.values()) - set(self._problems.values()):
+        for problem in set(problems.values()) - set(self._kernel_errors.values()):
             logger.warning("%s", problem)
-        self._applied, self._problems = path, problems
-        if path == DataPath():
+        self._applied, self._kernel_errors = path, problems
+        if path == DataPath() and not problems:
             files.discard(ROUTES)
 
     async def _balance(self) -> None:

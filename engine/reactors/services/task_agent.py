@@ -35,13 +35,12 @@ from engine.peers.task_frames import (
     TaskReports,
     ToNode,
 )
-from engine.planning.services.containers import task_of
 from engine.planning.services.items import AnyItem, Assigned, TaskItem
 from engine.reactors.base import ReactorContext, follow_log
 from engine.reactors.cluster.task_support import TaskSupport
-from engine.reactors.services.executor import Executor, remove_task
+from engine.reactors.services.executor import Executor, local_tasks, remove_task
 from engine.reactors.services.guests import Guests
-from engine.reactors.services.router import ROUTES, Router
+from engine.reactors.services.router import Router
 from engine.reactors.services.task_logs import TaskLogs
 from engine.reactors.services.waiting import Notifier, until_first
 from engine.reactors.tasks import KeyedTasks
@@ -96,7 +95,7 @@ class TaskAgent:
         self._changed.notify()
 
     def _note(self, task_id: TaskID, seen: Observation) -> None:
-        if task_id not in self._seen or seen.phase.rank > self._seen[task_id].phase.rank:
+        if task_id not in self._seen or seen.follows(self._seen[task_id]):
             self._seen[task_id] = replace(seen, error=seen.error[:ERROR_LENGTH_MAX])
             self._changed.notify()
 
@@ -157,7 +156,7 @@ class TaskAgent:
 
     def _is_news(self, task_id: TaskID, seen: Observation) -> bool:
         item = self._tasks.get(task_id)
-        return item is not None and not item.task.has_ended and seen.phase.rank > item.task.seen.phase.rank
+        return item is not None and not item.task.has_ended and seen.follows(item.task.seen)
 
     async def _send_logs(self, wanted: LogsWanted) -> None:
         with contextlib.suppress(PortError):  # The client has left, or the manager asks again.
@@ -176,10 +175,9 @@ def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[T
 async def clear_node(context: ReactorContext, support: TaskSupport) -> None:
     """Remove the tasks and networks of a cluster that this node has left. Plain containers only lose those networks.
     Idempotent. Raises PortError."""
-    tasks = {*map(task_of, context.views.containers), *context.ports.swarm().files.owners()} - {"", ROUTES}
     with ungrouped():
         async with trio.open_nursery() as nursery:
-            for task_id in sorted(tasks):
+            for task_id in sorted(local_tasks(context)):
                 nursery.start_soon(remove_task, context, TaskID(task_id), LEAVE_S)
     for container in context.views.containers:
         for attachment in container.networks:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import itertools
 from collections.abc import Collection
 from functools import partial
@@ -77,6 +78,9 @@ class TaskLogs:
                 LogLines(task_id, error=f"task {task_id}: configured logging driver does not support reading")
             )
             return
+        with contextlib.suppress(KeyError, ValueError):  # It is the first time, or the log has no valid times.
+            last_us = round(datetime.datetime.fromisoformat(self._wanted.resume[task_id]).timestamp() * 1e6)
+            query = replace(query, tail=ALL_LINES, since_ns=(last_us + 1) * 1000)
         ended = partial(self._context.pump.until, CONTAINER, key, lambda now: not now.alive)
         try:
             async with contextlib.aclosing(

@@ -9,7 +9,7 @@ from typing import cast
 import trio
 
 from engine.aggregates.decider import Recorded
-from engine.errors import PortError
+from engine.errors import PortError, ungrouped
 from engine.eventlog.pump import Pump
 
 
@@ -33,17 +33,18 @@ async def log_grows(pump: Pump, after: int) -> None:
 
 async def until_first(*works: Callable[[], Awaitable[object]]) -> None:
     """Run all until one of them returns, or raises PortError."""
-    errors: list[PortError] = []
+    errors: list[ExceptionGroup[PortError]] = []
 
     async def run(work: Callable[[], Awaitable[object]]) -> None:
         try:
             await work()
         except* PortError as group:  # Also from a group with Cancelled, which passes.
-            errors.extend(each for each in group.exceptions if isinstance(each, PortError))
+            errors.append(group)
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         for work in works:
             nursery.start_soon(run, work)
     if errors:
-        raise errors[0]
+        with ungrouped():
+            raise errors[0]

@@ -60,6 +60,7 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
     vnis = {tunnel.vni for tunnel in path.tunnels} | ({path.mesh.vni} if path.mesh else set())
     if not vnis:
         return _table("inet", GUARD_TABLE)
+    # The VNI is the 24 bits after the headers of UDP (64) and the flags of VXLAN (32).
     tunneled = f"udp dport {path.port} @th,96,24 {_listed(sorted(vnis))}"
     encrypted = [tunnel.vni for tunnel in path.tunnels if tunnel.is_encrypted]
     private = f"udp dport {path.port} @th,96,24 {_listed(encrypted)}"
@@ -76,13 +77,18 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
         chain raw {{ type filter hook prerouting priority -300; iifname "{OVERLAY_BRIDGE}*" notrack; }}
         chain input {{ type filter hook input priority -1;
             iifname "{OVERLAY_BRIDGE}*" drop
+            iifname "{MESH_LINK}" ct state != {{ established, related }} drop
             iifname "{WIRE_LINK}" {tunneled} accept
             iifname "{WIRE_LINK}" drop
             {tunneled} ip saddr != @nodes drop
             {"" if behind_nat else f"{tunneled} ip daddr != @nodes drop"}
-            {tunneled} meta iifkind "bridge" fib saddr . iif oif missing drop
+            {tunneled} meta iifkind "bridge" fib saddr . iif oif missing drop  # A container forges a node's address.
         }}
-        chain forward {{ type filter hook forward priority -1; udp dport {path.port} ip daddr @nodes drop; }}
+        chain forward {{ type filter hook forward priority -1;
+            udp dport {path.port} ip daddr @nodes drop  # A container's packet would get this node's address.
+            iifname "{MESH_LINK}" ct status dnat accept
+            iifname "{MESH_LINK}" drop
+        }}
         {only_wire if encrypted else ""}""",
     )
 
@@ -144,6 +150,7 @@ def mesh_rules(path: DataPath) -> str:
             {passed_on} ct original zone set ether saddr map @zones
         }}
         chain back {{ type filter hook prerouting priority -150;
+            # In two steps, because nft cannot combine a zone with a constant.
             ct original ip daddr {own} meta mark set ct original zone meta mark set meta mark or {MESH_MARK}
         }}
         chain mss {{ type filter hook forward priority -150;

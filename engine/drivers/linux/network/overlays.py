@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import socket
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -49,6 +49,8 @@ class LinuxOverlays:
         self._rules: dict[tuple[str, str], str] = {}
         self._bound: dict[str, socket.socket] = {}
         self._udp_targets: dict[int, set[str]] = {}
+        self._addresses: set[str] = set()
+        """Those of the host. A node behind NAT advertises another."""
         self._hairpins: set[str] = set()
         self._wire: WireGuardLink | None = None
         self._relays = Relays()
@@ -107,9 +109,13 @@ class LinuxOverlays:
                 if "table" in each
             }
             self._rules = {table: self._rules.get(table, "") for table in tables}
+            found = links.all_addresses(self._kernel.route).values()
+            self._addresses = {address for addresses in found for address, _ in addresses}
             self._keep_links(self._wanted_links(path))
             self._write(
-                nft, ("inet", rules.GUARD_TABLE), rules.guard_rules(path, behind_nat=not _is_own(path.own.address))
+                nft,
+                ("inet", rules.GUARD_TABLE),
+                rules.guard_rules(path, behind_nat=path.own.address not in self._addresses),
             )
             self._connect_tunnels(path, problems)
             with _noted(problems, places, "set up the routing mesh"):
@@ -129,7 +135,7 @@ class LinuxOverlays:
     def _wanted_links(self, path: DataPath) -> dict[str, VxlanSettings]:
         if not path.peers:
             return {}
-        source = path.own.address if _is_own(path.own.address) else ""
+        source = path.own.address if path.own.address in self._addresses else ""
         common = partial(VxlanSettings, port=path.port, source=source)
         wanted = {
             _TUNNEL + short(each.network_id): common(
@@ -215,7 +221,7 @@ class LinuxOverlays:
     # -- ports ---------------------------------------------------------------------------------------------------------
 
     def _bind(self, ports: Sequence[MeshPort], problems: dict[str, str]) -> tuple[MeshPort, ...]:
-        """Reserve the ports, and return those that no other program has. The sockets do not listen, so a port without
+        """Reserve the ports, and return those that no other program has. The sockets do not listen, so a TCP port without
         tasks refuses connections."""
         for place in self._bound.keys() - {port.place for port in ports}:
             self._bound.pop(place).close()
@@ -252,23 +258,17 @@ class LinuxOverlays:
             numbers, own = targets.keys() | self._udp_targets.keys(), rules.mesh_address(path.own.number)
             conntrack.forget_misdirected(
                 numbers,
-                lambda asked, port, target: target not in targets.get(port, ()) and (asked == own or _is_own(asked)),
+                lambda asked, port, target: (
+                    target not in targets.get(port, ()) and (asked == own or asked in self._addresses)
+                ),
             )
             self._udp_targets = targets
 
 
-def _is_own(address: str) -> bool:
-    """Whether the host has this IPv4 address. A node behind NAT advertises one that it has not."""
-    with socket.socket(type=socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
-        probe.bind((address, 0))
-        return True
-    return False
-
-
 @contextlib.contextmanager
-def _noted(problems: dict[str, str], keys: Iterable[str], doing: str) -> Iterator[None]:
+def _noted(problems: dict[str, str], keys: Sequence[str], doing: str) -> Iterator[None]:
     try:
         yield
     except (OSError, PortError) as error:
         why = error.message if isinstance(error, PortError) else (error.strerror or str(error)).lower()
-        problems.update(dict.fromkeys(keys, f"cannot {doing}: {why}"))
+        problems.update(dict.fromkeys(keys or [""], f"cannot {doing}: {why}"))

@@ -42,7 +42,10 @@ class OverlayPlan:
             for name in service.names:
                 self.names += [(name, addresses) for addresses in ([service.vips] if service.vips else serving)]
                 self.names += [(f"tasks.{name}", addresses) for addresses in serving]
-        self.names[:0] = [(name, member.addresses) for member in self._members for name in member.names]
+        taken = {name.lower() for name, _ in self.names}  # No container can take the name of a service.
+        self.names[:0] = [
+            (name, member.addresses) for member in self._members for name in member.names if name.lower() not in taken
+        ]
 
     def tunnel(self, others: Mapping[NodeID, DataPeer]) -> Tunnel:
         remotes = {
@@ -73,7 +76,11 @@ def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:
 def plan_data_path(assigned: Assigned, node_id: NodeID, overlays: Sequence[OverlayPlan], local: Networks) -> DataPath:
     cluster = assigned.get(PeersItem, PEERS) or PeersItem()
     own = cluster.peers.get(node_id)
-    others = {key: peer for key, peer in cluster.peers.items() if key != node_id and own is not None}
+    others = {
+        key: peer
+        for key, peer in cluster.peers.items()
+        if own is not None and peer.address != own.address and not peer.address.startswith("127.")
+    }
     mesh = _mesh(assigned, cluster, others, local)
     if not overlays and mesh is None:
         return DataPath()
@@ -90,7 +97,7 @@ def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPe
     endpoints: dict[str, list[Endpoint]] = {}
     for item in assigned.all(TaskItem).values():
         task = item.task
-        if task.is_wanted and task.is_running and (endpoint := gateway.endpoints.get(container_of(task.id))):
+        if task.serves and (endpoint := gateway.endpoints.get(container_of(task.id))):
             endpoints.setdefault(task.service_id, []).append(endpoint)
     ports = {
         port.place: MeshPort(

@@ -27,9 +27,9 @@ async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[],
     whose plan fails does not hold up the others."""
     orchestrator, bulkhead = Orchestrator(views), Bulkhead("orchestrator")
     while True:
-        after, failed, planning_s = log.application.position, 0, 0.0
+        after, undone, planning_s = log.application.position, set[str](), 0.0
         for stream, planner in orchestrator.round():
-            failed += 1
+            undone.add(stream)
             with bulkhead.contain():
                 began = trio.current_time()
                 commands = planner(now_ns())
@@ -38,7 +38,7 @@ async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[],
                     if commands:
                         cause = Cause(actor="reactor:orchestrator", correlation=stream)
                         await log.execute(*commands, cause=cause, term=term)
-                    failed -= 1
+                    undone.remove(stream)
                 except (Rejected, PortError) as error:  # such as a user's update that came first
                     logger.debug("%s is planned again: %s", stream, error.message)
             await trio.lowlevel.checkpoint()
@@ -46,5 +46,5 @@ async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[],
             min(planning_s, RETRY_S)
         )  # Reports gather meanwhile, and planning takes at most half the time.
         due_s = max(0, orchestrator.due_at - now_ns()) / 1e9 if orchestrator.due_at else math.inf
-        with trio.move_on_after(min(due_s, RETRY_S if failed else SLEEP_S_MAX)):
+        with trio.move_on_after(min(due_s, RETRY_S if undone else SLEEP_S_MAX)):
             await log_grows(log.application.pump, after)
