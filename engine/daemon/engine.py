@@ -226,6 +226,7 @@ class Engine:
 
     async def stop_containers(self) -> None:
         """Stop all containers with the engine, and unmount their volumes."""
+        await self._reactors.swarm.stop()  # first, or it would replace its tasks
         await stop_containers(self.reactor_context, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s)
         await self._reactors.mounts.release_all()
         await self._reactors.plugins.stop_all()
@@ -233,6 +234,7 @@ class Engine:
     async def teardown(self) -> None:
         """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""
         await self.stop_containers()
+        await self._reactors.swarm.teardown()
         for network in self.reactor_context.views.networks:
             await self._drivers.networks.remove(spec_of(network))
         await self._drivers.end_processes()

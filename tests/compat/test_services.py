@@ -105,7 +105,8 @@ def test_an_unhealthy_task_gets_no_requests_during_its_grace_period(node: Engine
         node,
         "sick",
         *HEALTHY,
-        *"--health-interval 100ms -p 8080:80 --restart-condition none --stop-signal WINCH --stop-grace-period 1h".split(),
+        *"--health-interval 100ms -p 8080:80 --restart-condition none --stop-signal WINCH".split(),
+        "--stop-grace-period=1h",
     )
     name = container(*running(node, "sick", 1))
     node.wait_for(lambda: ask(node.name, "127.0.0.1", 8080))

@@ -23,7 +23,7 @@ from engine.drivers.linux.network.wireguard import wireguard_family
 from engine.drivers.ports.network import NetworkSpec
 from tests.support.netns import HOST_ADDRESS, OUTSIDE_ADDRESS, World, link_names, open_world, running
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
 NETWORK = NetworkSpec(network_id=NetworkID("z" * 25), name="net", driver="overlay", internal=True)
 ALL_PROTOCOLS = 3
 

@@ -124,6 +124,16 @@ class SwarmService:
             async with self._turn:
                 await self._stop(for_good=True)
 
+    async def teardown(self) -> None:
+        """After `stop`: remove the tunnels, the mesh and the files of tasks, as a reboot would."""
+        if self._membership.joined:
+            from engine.aggregates.values.data_path import DataPath
+
+            overlays, files = self._context.ports.swarm()
+            await overlays.apply(DataPath())
+            for owner in files.owners():
+                files.discard(owner)
+
     # -- for the API ---------------------------------------------------------------------------------------------------
 
     @property

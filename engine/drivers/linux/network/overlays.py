@@ -221,8 +221,8 @@ class LinuxOverlays:
     # -- ports ---------------------------------------------------------------------------------------------------------
 
     def _bind(self, ports: Sequence[MeshPort], problems: dict[str, str]) -> tuple[MeshPort, ...]:
-        """Reserve the ports, and return those that no other program has. The sockets do not listen, so a TCP port without
-        tasks refuses connections."""
+        """Reserve the ports, and return those that no other program has. The sockets do not listen, so a TCP port
+        without tasks refuses connections."""
         for place in self._bound.keys() - {port.place for port in ports}:
             self._bound.pop(place).close()
         for port in ports:
