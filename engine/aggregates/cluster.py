@@ -86,11 +86,13 @@ class ReportLeader(ClusterCommand, frozen=True, kw_only=True):
 
 class ReportForked(ClusterCommand, frozen=True, kw_only=True):
     """One manager continues alone (`swarm init --force-new-cluster`). history: the name of the history that begins
-    here. position: where the common history ends. lost: nodes that are no longer managers."""
+    here. position, seal, uncertain_from: see `ForkPoint`. lost: nodes that are no longer managers."""
 
     at: int
     history: str
     position: int
+    seal: str = ""
+    uncertain_from: int = 0
     lost: tuple[NodeID, ...]
 
 
@@ -171,6 +173,8 @@ class ClusterForked(Event, frozen=True, kw_only=True):
     at: int
     history: str
     position: int
+    seal: str = ""
+    uncertain_from: int = 0
     lost: tuple[NodeID, ...] = ()
 
 
@@ -307,6 +311,8 @@ def decide(state: ClusterState, command: ClusterCommands) -> tuple[Event, ...]:
                 at=command.at,
                 history=command.history,
                 position=command.position,
+                seal=command.seal,
+                uncertain_from=command.uncertain_from,
                 lost=command.lost,
             )
             return (forked,)

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected, Retention
-from engine.aggregates.values.cluster import ClusterID, NodeID
+from engine.aggregates.values.cluster import ClusterID, ForkPoint, NodeID
 
 SELF = "self"
 """The key of the only stream."""
@@ -76,6 +76,12 @@ class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
     addresses: NodeAddresses
 
 
+class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
+    """The cluster's log has this node as its only member now."""
+
+    point: ForkPoint
+
+
 class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
     at: int
 
@@ -116,12 +122,19 @@ class MembershipManagersChanged(Event, frozen=True, kw_only=True):
 
 
 class MembershipForked(Event, frozen=True, kw_only=True):
-    """From now on this manager does not talk to managers of the old history."""
+    """From now on this manager does not talk to managers of the old history. pending: `membership.log_forked` must
+    follow; earlier versions did not record that."""
 
     NAME: ClassVar[str] = "membership.forked"
     at: int
     history: str
     addresses: NodeAddresses
+    pending: bool = False
+
+
+class MembershipLogForked(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.log_forked"
+    point: ForkPoint
 
 
 class MembershipLeft(Event, frozen=True, kw_only=True):
@@ -146,6 +159,7 @@ MembershipEvent = (
     | MembershipRoleChanged
     | MembershipManagersChanged
     | MembershipForked
+    | MembershipLogForked
     | MembershipLeft
     | ClusterChanged
 )
@@ -161,6 +175,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.JOINED, MembershipRoleChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipManagersChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipForked): (MembershipStatus.JOINED, "user"),
+    (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
 }
@@ -177,6 +192,8 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     managers: tuple[str, ...] = ()
     history: str = ""
     told: int = 0
+    must_fork: bool = False
+    fork: ForkPoint = ForkPoint()
 
     @property
     def joined(self) -> bool:
@@ -198,7 +215,9 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
                 history=event.history,
             )
         case MembershipForked():
-            return replace(state, history=event.history, addresses=event.addresses, told=0)
+            return replace(state, history=event.history, addresses=event.addresses, told=0, must_fork=event.pending)
+        case MembershipLogForked():
+            return replace(state, must_fork=False, fork=event.point)
         case MembershipRoleChanged():
             return replace(state, peer=event.peer, history=event.history or state.history, told=0)
         case MembershipManagersChanged():
@@ -211,7 +230,9 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
             assert_never(event)
 
 
-MembershipCommands = ReportJoined | ReportRole | ReportManagers | ForkCluster | LeaveCluster | ReportClusterChange
+MembershipCommands = (
+    ReportJoined | ReportRole | ReportManagers | ForkCluster | ReportLogForked | LeaveCluster | ReportClusterChange
+)
 
 
 def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, ...]:
@@ -228,7 +249,11 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
         case ReportManagers(managers=managers):
             return (MembershipManagersChanged(managers=managers),) if managers != state.managers else ()
         case ForkCluster():
-            return (MembershipForked(at=command.at, history=command.history, addresses=command.addresses),)
+            return (
+                MembershipForked(at=command.at, history=command.history, addresses=command.addresses, pending=True),
+            )
+        case ReportLogForked():
+            return (MembershipLogForked(point=command.point),) if state.must_fork else ()
         case LeaveCluster():
             return (MembershipLeft(at=command.at),)
         case ReportClusterChange():

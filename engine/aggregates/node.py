@@ -18,6 +18,7 @@ from engine.aggregates.decider import Command, Decider, Event, Rejected
 from engine.aggregates.values.cluster import NodeDescription, NodeID, NodeSpec, Role, check_version, refused
 
 STOPPED = "the node has stopped"
+LEFT = "the node has left the swarm"
 SILENT = "heartbeat failure"
 """Reasons why a node is down."""
 

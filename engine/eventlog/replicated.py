@@ -391,8 +391,8 @@ class ClusterLog:
         await self.node.change(Change(ChangeKind.ADD_VOTER, peer))
 
     async def remove(self, peer: PeerID) -> None:
-        """The member is gone for good; its number is never used again. A leader does not remove itself: it hands over,
-        and NotLeading is raised. The next leader removes it."""
+        """The member is gone for good; its number is never used again. A leader hands over first, and NotLeading is
+        raised. Only if nobody takes over, it removes itself."""
         await self._let_another_lead(peer)
         await self.node.change(Change(ChangeKind.REMOVE, peer))
 

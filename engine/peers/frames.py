@@ -65,10 +65,12 @@ class AskToJoin(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
-    """The data that makes a node a manager: its number among Raft's members, and the key of encrypted values."""
+    """The data that makes a node a manager: its number among Raft's members, the key of encrypted values, and
+    the key with which it must lock them if managers are locked."""
 
     peer: PeerID
     values: bytes
+    unlock_key: bytes = b""
 
     def __repr__(self) -> str:
         return "ManagerKeys(***)"

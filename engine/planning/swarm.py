@@ -25,6 +25,7 @@ from engine.aggregates.values.cluster import (
 )
 from engine.aggregates.values.interfaces import HostInterface
 
+JOIN_S = 20.0
 PORT = 2377
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - Docker's default, and what users mean by it
 SUBNET_SIZE_MAX = 29

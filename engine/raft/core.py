@@ -17,6 +17,9 @@ Otherwise it could claim entries, die, restart without them, and win with a late
 lost (tests/raft/transcripts/votes_wait_for_the_disk.txt).
 
 Members change one at a time (confchange.py). Proposals are never forwarded: a follower sends commands, not entries.
+
+Unlike in etcd, a member that is no longer a voter may campaign, and lead for one election timeout, if it may have the
+only log with its own removal (`_needed_without_vote`). The others would otherwise wait for its vote without end.
 """
 
 from __future__ import annotations

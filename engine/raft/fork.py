@@ -2,8 +2,8 @@
 --force-new-cluster`).
 
 Owns: the remaining members, and events whose commit is uncertain: all of them are kept, because they may include
-acknowledged ones. Does not know: how other managers are informed. The caller appends the values of `Fork` as an event.
-Connections between managers compare them, so that managers of the old history are refused.
+acknowledged ones. Does not know: how other managers are informed. The caller records the values of `Fork`, and
+gives the new history a name by which managers of the old one are refused.
 """
 
 from __future__ import annotations

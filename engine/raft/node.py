@@ -302,7 +302,8 @@ class Node:
         self.lost(peer)
         if peer == self.leader and self._options.pre_vote:
             self._raft.forget_leader()
-            self._campaign_in = 1 + 2 * sum(1 for voter in self.configuration.voters if peer != voter < self.id)
+            earlier = [voter for voter in self.configuration.voters if voter < self.id and voter != peer]
+            self._campaign_in = 1 + 2 * len(earlier)
             self._wake.set()
 
     def _agrees(self, message: Append) -> bool:
@@ -436,7 +437,7 @@ class Node:
                 raise
             except PortError as error:
                 if str(error) != self.disk_trouble:
-                    _LOGGER.warning("this manager takes no part until its disk does: %s", error)
+                    _LOGGER.warning("this manager cannot write its log, and takes no part until it can: %s", error)
                 self.disk_trouble = str(error)
             await trio.sleep(TICK_S * self._options.election_ticks)
         if self._file.wants_rewind:

@@ -28,7 +28,8 @@ from engine.eventlog.log_file import LogFile
 from engine.raft import segments
 from engine.raft.messages import InstallSnapshot, PeerID
 from engine.raft.node import Node
-from engine.raft.storage import ClusterRecorder, sealed_head
+from engine.raft.snapshot_rows import sealed_head
+from engine.raft.storage import ClusterRecorder
 
 LOOK_S = 1.0
 AGAIN_S = 5.0

@@ -21,11 +21,11 @@ import msgspec
 
 from engine.errors import LogDamaged, PortError
 from engine.eventlog import chain
-from engine.eventlog.archive import store
 from engine.eventlog.archive.segment import Row, SegmentError
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.recorder import LogRecorder
 from engine.eventlog.sqlite import translated
+from engine.raft import snapshot_rows
 from engine.raft.confchange import changed
 from engine.raft.log import Log, Run
 from engine.raft.messages import NOBODY, Change, ChangeKind, Configuration, Entry, HardState, PeerID, Snapshot
@@ -68,11 +68,6 @@ def encode_rows(rows: Sequence[EventRow]) -> bytes:
 
 def decode_rows(data: bytes) -> list[EventRow]:
     return _ROWS.decode(data) if data else []
-
-
-def sealed_head(snapshot: Snapshot) -> tuple[int, bytes]:
-    """Return the position and the seal at the end of a snapshot."""
-    return int.from_bytes(snapshot.data[:8], "big"), snapshot.data[8:]
 
 
 class _End(msgspec.Struct, frozen=True):
@@ -253,10 +248,10 @@ class ClusterRecorder(LogRecorder):
     def compact(self, segment: SegmentEntry) -> Snapshot:
         """Add the next segment of committed events, and return the snapshot at its end. Raises PortError."""
         entry = self._entry_of(segment.last)
-        head = segment.last.to_bytes(8, "big") + segment.seal
+        head = snapshot_rows.head_of(segment)
         snapshot = Snapshot(entry, self._term_of(entry), self.configuration(entry), head)
         with self._transaction("seal history") as cursor:
-            self._save_snapshot(cursor, snapshot, (segment,))
+            snapshot_rows.save(cursor, snapshot, (segment,))
             cursor.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (self.shown,))
         self.archive.use((*self.archive.segments, segment))
         self.snapshot = snapshot
@@ -273,22 +268,13 @@ class ClusterRecorder(LogRecorder):
     def install(self, segments: Sequence[SegmentEntry], snapshot: Snapshot, hard_state: HardState) -> None:
         """Replace all entries with a leader's snapshot, in one transaction. segments: from the end of the archive to
         that of the snapshot. Readers see the new events after `show_sealed`. Raises PortError; then call it again."""
-        end = _End(snapshot.index, snapshot.term, *sealed_head(snapshot))
+        end = _End(snapshot.index, snapshot.term, *snapshot_rows.sealed_head(snapshot))
         if self.archive.floor < end.position:
             self.archive.use((*self.archive.segments, *segments))  # first, so that readers never miss the rows
         with self._transaction("install a snapshot") as cursor:
-            cursor.execute("DELETE FROM stored_events")
-            cursor.execute("DELETE FROM chain")
-            cursor.execute("DELETE FROM entries")
-            cursor.execute("INSERT INTO entries VALUES (?,?,?,NULL)", (end.entry, end.term, end.position))
-            self._save_snapshot(cursor, snapshot, segments)
+            snapshot_rows.replace_log(cursor, snapshot, segments)
             cursor.execute(_SAVE_STATE, (hard_state.term, hard_state.vote, end.entry))
         self.snapshot, self.tail, self._unshown = snapshot, end, {end.entry: end}
-
-    @staticmethod
-    def _save_snapshot(cursor: sqlite3.Cursor, snapshot: Snapshot, segments: Sequence[SegmentEntry]) -> None:
-        cursor.executemany(store.INSERT, [segment.row() for segment in segments])
-        cursor.execute("INSERT OR REPLACE INTO raft_snapshot VALUES (1, ?)", (msgspec.msgpack.encode(snapshot),))
 
     def unshown_sealed(self) -> Iterator[tuple[list[EventRow], int, bytes]]:
         """Yield the installed events that readers do not see yet, in runs of whole commits, each with the position and

@@ -11,13 +11,12 @@ import sqlite3
 from itertools import islice
 from pathlib import Path
 
-import msgspec
-
 from engine.eventlog.archive import store
 from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.sealing import write_segment
 from engine.eventlog.archive.segment import Commit
 from engine.eventlog.codec import EventCodec, LogError
+from engine.raft import snapshot_rows
 from engine.raft.messages import Configuration, Snapshot
 from engine.raft.segments import tidy
 from replay.reader import LogReader
@@ -28,15 +27,11 @@ def rewind(path: Path, position: int) -> None:
     archive = _sealed(path, position)
     if not archive.segments:
         raise LogError(f"the swarm was not complete at @{position}")
-    snapshot = Snapshot(1, 1, Configuration(), archive.floor.to_bytes(8, "big") + archive.seal)
+    snapshot = Snapshot(1, 1, Configuration(), snapshot_rows.head_of(archive.segments[-1]))
     try:
         with contextlib.closing(sqlite3.connect(path)) as connection, connection:
-            connection.executescript(
-                "DELETE FROM stored_events; DELETE FROM chain; DELETE FROM entries; DELETE FROM segments"
-            )
-            connection.executemany(store.INSERT, [segment.row() for segment in archive.segments])
-            connection.execute("INSERT INTO entries VALUES (1, 1, ?, NULL)", (archive.floor,))
-            connection.execute("REPLACE INTO raft_snapshot VALUES (1, ?)", (msgspec.msgpack.encode(snapshot),))
+            connection.execute("DELETE FROM segments")
+            snapshot_rows.replace_log(connection.cursor(), snapshot, archive.segments)
             connection.execute("UPDATE raft_state SET committed=1")
     except sqlite3.Error as error:
         raise LogError(f"{path} can not be cut: {error}") from error

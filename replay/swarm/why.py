@@ -90,8 +90,10 @@ class SwarmStories:
         state = state_of(self.log, node.DECIDER, former, led.position)
         if isinstance(led.event, cluster.ClusterLed) and led.event.node_id == former:
             return "It had led before, and was elected again after a restart or a time without a majority.", False
-        if state.spec.role is Role.WORKER or state.message == node.STOPPED:
-            return f"It took over from node {former}, which was {'stopped' if state.message else 'demoted'}.", False
+        if state.message in (node.STOPPED, node.LEFT):
+            return f"It took over from node {former}, which had handed over before it went.", False
+        if state.spec.role is Role.WORKER:
+            return f"It took over from node {former}, which was demoted.", False
         return f"It was elected when node {former} no longer answered.{self.own_account(former, led.time_ns)}", True
 
     def _of_node(self, own: Sequence[Recorded]) -> Story:
@@ -130,9 +132,13 @@ class SwarmStories:
 
     def went_down(self, down: Recorded) -> str:
         assert isinstance(down.event, node.NodeWentDown)
-        reasons = {node.SILENT: "the leader missed three of its heartbeats", node.STOPPED: "it signed off"}
+        reasons = {
+            node.SILENT: "the leader no longer heard from it",
+            node.LEFT: "it left the swarm",
+            node.STOPPED: "its engine was stopped",
+        }
         reason = reasons.get(down.event.message, down.event.message)
-        account = self.own_account(down.key, down.time_ns)
+        account = self.own_account(down.key, down.time_ns) if down.event.message != node.STOPPED else ""
         return f"node {down.key} went down {self.times.at(down.time_ns)}: {reason}.{account}"
 
     def own_account(self, node_id: str, time_ns: int) -> str:

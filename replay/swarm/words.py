@@ -12,7 +12,7 @@ from engine.aggregates.values.service import ServiceSpec
 BOOKKEEPING = (
     cluster.ClusterManagerAdded, cluster.ClusterManagerDropped, membership.ClusterChanged,
     membership.MembershipManagersChanged, service.ServiceTasksCounted, service.ServiceRevisionsDropped,
-    service.ServiceAllocated,
+    service.ServiceAllocated, membership.MembershipLogForked,
 )  # fmt: skip
 """Other events say the same."""
 _NODE = re.compile(r"\bnode ([0-9a-z]{25})\b")
@@ -40,7 +40,9 @@ def of_swarm(event: Event) -> str:
             return f"led by node {event.node_id}, term {event.term}"
         case cluster.ClusterForked():
             lost = ", ".join(f"node {each}" for each in event.lost) or "no manager"
-            return f"made a new cluster by force after @{event.position}; it lost {lost}"
+            kept = f", and kept events from @{event.uncertain_from} on that no majority had confirmed"
+            uncertain = 0 < event.uncertain_from <= event.position
+            return f"made a new cluster by force after @{event.position}; it lost {lost}{kept * uncertain}"
         case cluster.ClusterUnlockKeyChanged():
             return "managers locked with a new key" if event.unlock_key else "managers no longer locked"
         case node.NodeAdmitted():

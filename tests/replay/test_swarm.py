@@ -59,7 +59,7 @@ def test_the_timeline_has_each_event_of_each_log_once_in_the_order_of_time(repla
 
 
 def test_why_joins_what_the_swarm_saw_with_what_the_node_knows(replay: Replay, others: list[str]) -> None:
-    assert "the leader missed three of its heartbeats" in replay("why", "host1")
+    assert "the leader no longer heard from it" in replay("why", "host1")
     assert "own log" not in replay("why", "host1")
     assert "By its own log, its engine crashed or was killed" in replay("why", "host1", *others)
     assert "made it leave the swarm" in replay("why", "host4", *others)

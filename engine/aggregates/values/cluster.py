@@ -134,6 +134,15 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise refused("InvalidArgument", "heartbeat time period cannot be a negative duration")
 
 
+class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The end of the old history at `--force-new-cluster`. seal: hexadecimal. uncertain_from: the first event that was
+    kept although it was not known to be committed; position + 1 if there is none."""
+
+    position: int = 0
+    seal: str = ""
+    uncertain_from: int = 0
+
+
 class TrustRoot(msgspec.Struct, frozen=True, kw_only=True):
     """The root certificate that nodes trust, PEM; its subject and public key, DER."""
 

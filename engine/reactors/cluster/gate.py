@@ -14,7 +14,7 @@ import trio
 from engine.aggregates.catalog import NODE
 from engine.aggregates.cluster import AddManager
 from engine.aggregates.decider import Cause, Command, Rejected
-from engine.aggregates.node import AdmitNode
+from engine.aggregates.node import AdmitNode, NodeStatus
 from engine.aggregates.values.cluster import NodeSpec, Role
 from engine.errors import Fault, PortError
 from engine.eventlog.replicated import NO_LEADER
@@ -32,7 +32,6 @@ from engine.peers.frames import (
     Joined,
     LogsHello,
     LogsWanted,
-    ManagerKeys,
     PeerGone,
     RaftHello,
     Refused,
@@ -41,13 +40,12 @@ from engine.peers.frames import (
     TasksHello,
 )
 from engine.peers.secure import SecureStream
-from engine.planning.swarm import is_address
+from engine.planning.swarm import JOIN_S, is_address
 from engine.raft.messages import PeerID
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
 
-JOIN_S = 20.0
 MANAGERS_MAX = 256
 CALLS_MAX = 256
 """The maximal number of concurrent calls of one manager. Further calls wait."""
@@ -137,7 +135,7 @@ class Gate:
             try:
                 reply = await self._manager.log.answer(call.request)
             except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-                raise forbidden(f"this is no command: {error}") from error
+                raise forbidden(f"the command can not be read: {error}") from error
             finally:
                 room.release()
             async with sending:
@@ -163,7 +161,7 @@ class Gate:
         if role is None:
             return Refused(NO_TOKEN, code="InvalidArgument")
         if not is_address(asked.addresses.advertise):
-            return Refused("the address to advertise is none", code="InvalidArgument")
+            return Refused("the advertised address must be an IP address with a port", code="InvalidArgument")
         if role is Role.MANAGER and asked.cannot_listen:
             return Refused(asked.cannot_listen, code="Unknown")
         node_id, at = manager.new_node_id(), manager.now_ns()
@@ -189,7 +187,7 @@ class Gate:
             certificate=certificate,
             roots=state.trusted,
             managers=tuple(sorted(node.manager_address for node in manager.views.nodes if node.peer)),
-            manager=ManagerKeys(peer, manager.identity.keys.values) if peer else None,
+            manager=manager.keys_for(peer),
             history=manager.history,
         )
 
@@ -198,9 +196,11 @@ class Gate:
     def _check_member(self, identity: Identity | None) -> Identity:
         """Raises PortError."""
         if identity is None:
-            raise forbidden("a node of this swarm shows its certificate")
+            raise forbidden("this request needs the certificate of a node of this swarm")
         if identity.cluster_id != self._manager.cluster_id:
             raise forbidden("this certificate is of another swarm")
+        if self._manager.log.application.state(NODE, identity.node_id).status is NodeStatus.REMOVED:
+            raise forbidden(f"node {identity.node_id} is not part of this swarm: it was removed")
         return identity
 
     def _check_manager(self, identity: Identity | None, history: str, sender: PeerID | None = None) -> None:

@@ -94,10 +94,10 @@ class NodeIdentity:
         async with self._lock:
             await self._write(self.keys, unlock_key)
 
-    async def hold(self, values: bytes) -> None:
-        """Store the key of encrypted values for a new role; b"" for a worker. Unlocks the file. Raises PortError."""
+    async def hold(self, values: bytes, unlock_key: bytes = b"") -> None:
+        """Store the key of encrypted values for a new role; b"" for a worker. Raises PortError."""
         async with self._lock:
-            await self._write(replace(self.keys, values=values), b"")
+            await self._write(replace(self.keys, values=values), unlock_key)
 
     async def _write(self, keys: NodeKeys, unlock_key: bytes) -> None:
         """The keys are on disk when it returns. If it raises, nothing has changed."""

@@ -21,9 +21,7 @@ from engine.eventlog.cluster_keys import NodeKeys
 from engine.peers import certificates
 from engine.peers.frames import JOIN_REPLY, ROOT_REPLY, AskRoot, AskToJoin, Joined, PeerGone, Refused
 from engine.peers.secure import SecureStream, dial
-from engine.planning.swarm import PORT, JoinSwarm, node_addresses, split_address
-
-ANSWER_S = 20.0
+from engine.planning.swarm import JOIN_S, PORT, JoinSwarm, node_addresses, split_address
 
 
 class Place(NamedTuple):
@@ -64,7 +62,7 @@ async def _trusted_root(network: PeerNetwork, address: tuple[str, int], token: s
 
 async def _exchange(connection: SecureStream, question: AskRoot) -> str:
     try:
-        with trio.move_on_after(ANSWER_S):
+        with trio.move_on_after(JOIN_S):
             await connection.frames.send(question)
             reply = await connection.frames.receive(ROOT_REPLY)
             if isinstance(reply, Refused):
@@ -93,11 +91,12 @@ async def _ask(
             availability=request.availability,
             cannot_listen=await _cannot_listen(network, addresses),
         )
-        with trio.move_on_after(ANSWER_S):
+        with trio.move_on_after(JOIN_S):
             await connection.frames.send(question)
             reply = await connection.frames.receive(JOIN_REPLY)
             if isinstance(reply, Refused):
-                raise refused(reply.code, reply.words)
+                no = refused(reply.code, reply.words)
+                raise PeerGone(no.message) if no.reason is Reason.UNAVAILABLE else no  # another manager may do it
             values = reply.manager.values if reply.manager is not None else b""
             keys = NodeKeys(values=values, node=key, certificate=reply.certificate, roots=reply.roots)
             return Place(reply, keys, addresses)

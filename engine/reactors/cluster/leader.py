@@ -1,6 +1,6 @@
-"""The leader's tasks: it changes the consensus's members according to the managers in the log, and watches nodes.
+"""The leader's duties: it changes the consensus's members according to the managers in the log, and watches nodes.
 
-All tasks run in one nursery, which ends with this manager's leadership. Each task derives the next step from the state
+All duties run in one nursery, which ends with this manager's leadership. Each derives the next step from the state
 of the log, so a new leader continues where the last one stopped.
 """
 
@@ -33,10 +33,10 @@ class Step(enum.IntEnum):
     NOTHING = 0
     WAITS = 1
     CATCHES_UP = 2
-    DONE = 3
+    CHANGED = 3
 
 
-LOOK_AGAIN_S = {Step.NOTHING: math.inf, Step.WAITS: 1.0, Step.CATCHES_UP: 0.1, Step.DONE: 0.0}
+LOOK_AGAIN_S = {Step.NOTHING: math.inf, Step.WAITS: 1.0, Step.CATCHES_UP: 0.1, Step.CHANGED: 0.0}
 """The time until the next check if no event comes before."""
 
 
@@ -46,7 +46,7 @@ class LeaderDuties:
         self.term = 0
 
     async def run(self) -> None:
-        """Run until cancelled: start the tasks whenever this manager becomes the leader, and stop them when it no
+        """Run until cancelled: start the duties whenever this manager becomes the leader, and stop them when it no
         longer is."""
         node = self._manager.log.node
         while True:
@@ -85,7 +85,9 @@ class LeaderDuties:
                 cluster_id=state.id,
                 at=at,
                 history=manager.history,
-                position=manager.log.application.position,
+                position=manager.fork.position,
+                seal=manager.fork.seal,
+                uncertain_from=manager.fork.uncertain_from,
                 lost=tuple(node.id for node in others),
             ),
             ReportManager(node_id=manager.node_id, at=at, peer=manager.log.id, address=address),
@@ -151,7 +153,7 @@ class LeaderDuties:
             await log.remove(peer)
         else:
             await self._report(node, PeerID(0))
-        return Step.DONE
+        return Step.CHANGED
 
     async def _report(self, node: NodeState, peer: PeerID) -> None:
         report = ReportManager(node_id=node.id, at=self._manager.now_ns(), peer=peer, address=node.manager_address)

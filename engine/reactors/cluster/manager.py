@@ -32,7 +32,7 @@ from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.replicated import NO_LEADER, ClusterLog, Member
 from engine.peers import certificates
 from engine.peers.connections import PeerConnections
-from engine.peers.frames import OLD_HISTORY, Orders, PeerGone, RaftHello
+from engine.peers.frames import OLD_HISTORY, ManagerKeys, Orders, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
 from engine.peers.server import PeerServer
 from engine.planning.swarm import PORT, PREPARING, split_address
@@ -81,6 +81,7 @@ class Manager:
         self.node_id = membership.node_id
         self.cluster_id = membership.cluster_id
         self.history = membership.history
+        self.fork = membership.fork
         self.addresses = membership.addresses
         self.identity = identity
         self.views = ClusterViews.empty()
@@ -225,7 +226,7 @@ class Manager:
     def trouble(self) -> str:
         """A problem for users; "" if there is none."""
         if self.log.node.disk_trouble:
-            return f"this manager takes no part until its disk does: {self.log.node.disk_trouble}"
+            return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
         if self.log.leader is not None:
             return ""
         return OLD_HISTORY if self.agent.ousted else NO_LEADER
@@ -241,6 +242,15 @@ class Manager:
     def new_peer(self) -> PeerID:
         """Return an unused number for a member."""
         return PeerID(ids.new_peer(self._context.entropy))
+
+    def keys_for(self, peer: int) -> ManagerKeys | None:
+        """Return what makes a node the manager with this number; None for 0."""
+        return ManagerKeys(PeerID(peer), self.identity.keys.values, self._unlock_key) if peer else None
+
+    @property
+    def _unlock_key(self) -> bytes:
+        encrypted = self.cluster.unlock_key
+        return self.open(encrypted) if encrypted is not None else b""
 
     def new_node_id(self) -> NodeID:
         return ids.new_node_id(self._context.entropy)
@@ -317,11 +327,10 @@ class Manager:
     async def settle_identity(self) -> None:
         """Update the key file according to the log. The leader renews its own certificate; others get theirs from it.
         Idempotent. Raises Rejected and PortError."""
-        state, identity = self.cluster, self.identity
         own = self.views.nodes.get(self.node_id)
         if own is None or own.peer != self.log.id:
             return  # the log is catching up, and has only older keys so far
-        await identity.lock_with(self.open(state.unlock_key) if state.unlock_key is not None else b"")
+        await self.identity.lock_with(self._unlock_key)
         if self.log.node.may_decide:
             with contextlib.suppress(NotLeading):
                 await self._order_itself(own)

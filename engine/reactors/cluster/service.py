@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hmac
 import logging
-import shutil
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -29,6 +28,7 @@ from engine.aggregates.membership import (
     MembershipState,
     NodeAddresses,
     ReportJoined,
+    ReportLogForked,
     ReportManagers,
     ReportRole,
 )
@@ -37,6 +37,7 @@ from engine.bulkhead import run_forever
 from engine.drivers.ports.network import Networks
 from engine.errors import LogDamaged, PortError, ungrouped
 from engine.planning.swarm import (
+    JOIN_S,
     PORT,
     PREPARING,
     InitSwarm,
@@ -50,12 +51,12 @@ from engine.planning.swarm import (
     split_address,
 )
 from engine.reactors.base import ReactorContext
+from engine.reactors.cluster.folder import ClusterFolder
 from engine.reactors.cluster.ids import new_cluster_id, new_node_id, new_peer
 from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.tasks import log_failure
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
-    from engine.eventlog.cluster_keys import KeyFile
     from engine.peers.frames import Orders
     from engine.reactors.cluster.identity import NodeIdentity
     from engine.reactors.cluster.manager import Manager
@@ -79,7 +80,6 @@ JOIN_LATE = (
     ' "docker info" command to see the current swarm status of your node.'
 )
 NO_ROOT_KEY = "a new swarm needs the key of its root: afterwards, use `docker swarm ca --rotate --external-ca`"
-JOIN_S = 20.0
 STOP_S = 5.0
 RESTART_S = 5.0
 FAILED = "an unexpected error, see the engine's log; it is tried again"
@@ -93,7 +93,7 @@ class SwarmService:
 
     def __init__(self, context: ReactorContext, data_root: Path, networks: Networks, support: TaskSupport) -> None:
         self._context = context
-        self._directory = data_root / "cluster"
+        self._folder = ClusterFolder(data_root, context.entropy)
         self._networks = networks
         self._support = support
         self.guests: Guests | None = None
@@ -113,7 +113,7 @@ class SwarmService:
             if self._membership.joined:
                 async with self._turn:
                     await self._resume(b"")
-            elif self._directory.exists():
+            elif self._folder.path.exists():
                 await self._clear()
             run_forever(self._nursery, "swarm", trio.sleep_forever)  # keeps the nursery open without a cluster
             task_status.started()
@@ -192,11 +192,8 @@ class SwarmService:
             return joined.node_id
 
     async def _go_on_alone(self, request: InitSwarm, cause: Cause) -> NodeID:
-        """`--force-new-cluster`: continue with this manager and all its data, without the others. It may be repeated
-        until it succeeds."""
-        from engine.raft.fork import force_new_cluster
-        from engine.raft.messages import PeerID
-
+        """`--force-new-cluster`: continue with this manager and all its data, without the others. `_resume` forks the
+        log, also after a crash."""
         own = self._membership
         if not own.peer or self._locked:
             raise Rejected(Reason.UNAVAILABLE, LOCKED if self._locked else WORKER)
@@ -210,10 +207,7 @@ class SwarmService:
             fork = ForkCluster(at=self._context.clock.now_ns(), history=history, addresses=addresses)
             await self._context.application.execute(fork, cause=cause)
             await self._stop()
-            try:
-                await trio.to_thread.run_sync(force_new_cluster, self._directory, PeerID(own.peer))
-            finally:
-                await self._resume(unlock_key)
+            await self._resume(unlock_key)
             with trio.move_on_after(JOIN_S):
                 await self._prepared()
         if self._error:
@@ -239,11 +233,12 @@ class SwarmService:
                 managers=place.joined.managers,
                 history=place.joined.history,
             )
+            unlock_key = place.joined.manager.unlock_key if place.joined.manager is not None else b""
             with trio.CancelScope(shield=True):
-                await self._remove_directory()
-                await trio.to_thread.run_sync(self._key_file.write, place.keys)
+                await self._folder.remove()
+                await trio.to_thread.run_sync(self._folder.key_file.write, place.keys, unlock_key)
                 await self._context.application.execute(joined, cause=cause)
-                await self._resume(b"")
+                await self._resume(unlock_key)
                 if self._error:  # such as a port that another program has
                     words = self._error
                     await self._leave(cause)
@@ -294,7 +289,7 @@ class SwarmService:
         if await log_failure(
             partial(clear_node, self._context, self._support), "the swarm's tasks are not all removed"
         ):
-            await self._remove_directory()
+            await self._folder.remove()
 
     async def unlock(self, key: str) -> None:
         """Continue with a cluster whose keys are locked. Raises Rejected."""
@@ -344,7 +339,7 @@ class SwarmService:
             try:
                 # A manager needs the key of values after a crash, so it gets it first and, in `_resume`, loses it last.
                 if keys is not None:
-                    await identity.hold(keys.values)
+                    await identity.hold(keys.values, keys.unlock_key)
                 await self._report(ReportRole(at=self._context.clock.now_ns(), peer=peer, history=orders.history))
             except PortError as error:
                 logger.warning("this node's role can not be changed: %s", error.message)
@@ -385,16 +380,16 @@ class SwarmService:
         membership = MembershipState(
             cluster_id=joined.cluster_id, node_id=joined.node_id, peer=joined.peer, addresses=joined.addresses
         )
-        await self._remove_directory()
+        await self._folder.remove()
         try:
-            await trio.to_thread.run_sync(self._key_file.write, keys)
-            identity = NodeIdentity(self._context, self._key_file, keys, peer=joined.peer)
+            await trio.to_thread.run_sync(self._folder.key_file.write, keys)
+            identity = NodeIdentity(self._context, self._folder.key_file, keys, peer=joined.peer)
             part = await self._start(membership, identity, found=True)
             await self._as_manager(part).settings.create(request, root, cause)
             await self._context.application.execute(joined, cause=cause)
         except BaseException:
             await self._stop()
-            await self._remove_directory()
+            await self._folder.remove()
             raise
 
     async def _resume(self, unlock_key: bytes) -> None:
@@ -404,20 +399,26 @@ class SwarmService:
 
         self._locked, self._error = False, ""
         try:
-            keys = await trio.to_thread.run_sync(self._key_file.read, unlock_key)
-            identity = NodeIdentity(self._context, self._key_file, keys, unlock_key, peer=self._membership.peer)
+            keys = await trio.to_thread.run_sync(self._folder.key_file.read, unlock_key)
+            identity = NodeIdentity(self._context, self._folder.key_file, keys, unlock_key, peer=self._membership.peer)
             if not self._membership.peer:
                 await identity.hold(b"")
                 identity.check_expiry()
-                await trio.to_thread.run_sync(self._remove_log)
-            await self._start(self._membership, identity)
+                await trio.to_thread.run_sync(self._folder.remove_log)
+            if self._membership.must_fork:
+                await self._report(ReportLogForked(point=await self._folder.fork_log(self._membership.peer)))
+            with ungrouped():
+                await self._start(self._membership, identity)
         except Locked:
             self._locked = True
-        except PortError as error:
+        except Exception as error:
             self._fail(error, unlock_key)
 
-    def _fail(self, error: PortError, unlock_key: bytes) -> None:
+    def _fail(self, error: Exception, unlock_key: bytes) -> None:
         """Try again later, because a full disk or a taken port may pass."""
+        if not isinstance(error, PortError):
+            logger.error("this node's part in its swarm has failed", exc_info=error)
+            error = PortError("take part in the swarm", FAILED)
         if error.message != self._last_logged:
             logger.error("this node takes no part in its swarm: %s", error.message)
         self._error = self._last_logged = error.message
@@ -442,7 +443,7 @@ class SwarmService:
         part: Manager | Worker
         if membership.peer:
             part = Manager(
-                self._context, self._directory, membership, identity, describe, self.take_orders, found=found
+                self._context, self._folder.path, membership, identity, describe, self.take_orders, found=found
             )
         else:
             part = Worker(self._context, membership, identity, describe, self.take_orders)
@@ -468,10 +469,7 @@ class SwarmService:
         except Exception as error:
             if not started:
                 raise
-            if not isinstance(error, PortError):
-                logger.exception("this node's part in its swarm has failed")
-            failure = error if isinstance(error, PortError) else PortError("take part in the swarm", FAILED)
-            self._fail(failure, part.agent.identity.unlock_key)
+            self._fail(error, part.agent.identity.unlock_key)
         finally:
             self._part = self.guests = None
             self._ended.set()
@@ -490,25 +488,6 @@ class SwarmService:
             self._stopping.set()
             await self._ended.wait()
         self._locked, self._error = False, ""
-
-    # -- files ---------------------------------------------------------------------------------------------------------
-
-    @property
-    def _key_file(self) -> KeyFile:
-        from engine.eventlog.cluster_keys import KeyFile
-
-        return KeyFile(self._directory / "keys", self._context.entropy)
-
-    def _remove_log(self) -> None:
-        """Remove the log of a worker, which may have been a manager. Blocking."""
-        for path in self._directory.iterdir():
-            if path.is_dir():
-                shutil.rmtree(path, ignore_errors=True)
-            elif path.name != "keys":
-                path.unlink(missing_ok=True)
-
-    async def _remove_directory(self) -> None:
-        await trio.to_thread.run_sync(partial(shutil.rmtree, self._directory, ignore_errors=True))
 
     @staticmethod
     def _as_manager(part: Manager | Worker) -> Manager:

@@ -16,12 +16,11 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
+from engine.aggregates.node import LEFT, SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import NodeID
 from engine.errors import PortError
-from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, ManagerKeys, Orders, PeerGone, Refused, Report
+from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, Orders, PeerGone, Refused, Report
 from engine.peers.secure import SecureStream
-from engine.raft.messages import PeerID
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -33,7 +32,6 @@ GATHER_S_PER_NODE = 0.002
 """Each change of a node wakes all sessions, so a large cluster looks at its changes less often."""
 WATCH_S = 1.0
 PERIOD_S_MIN = 0.1
-LEFT = "the node has left the swarm"
 SILENCE = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH})
 """How a connection ends whose keep-alive probes were not answered. A host whose engine has ended resets it instead."""
 
@@ -109,7 +107,7 @@ class Sessions:
         return Orders(
             roots=state.trusted,
             managers=self._manager_addresses(),
-            manager=ManagerKeys(PeerID(node.peer), manager.identity.keys.values) if node.peer else None,
+            manager=manager.keys_for(node.peer),
             period_s=self.period_s,
             history=manager.history,
         )

@@ -10,12 +10,15 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from engine.aggregates.cluster import ClusterForked
 from engine.aggregates.decider import Recorded
 from engine.aggregates.node import NodeWentDown, ReportNodeDown
+from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
 from engine.reactors.cluster.manager import Manager
 from replay.cli import main as replay
+from tests.simulation.lives import Cut
 from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must, play
@@ -209,3 +212,43 @@ async def test_a_leader_with_a_full_disk_says_so_and_is_replaced(swarm: Swarm) -
     assert "no space left on device" in full.status.error
     full.heal()
     await swarm.come_to_rest()
+
+
+@given(2)
+async def test_a_fork_that_a_crash_interrupts_is_finished_and_names_its_uncertain_events(swarm: Swarm) -> None:
+    """SWM-22."""
+    survivor, lost = swarm.hosts
+    end = survivor.manager.log.application.position
+    lost.stay_down()
+    with pytest.raises(Refused, match="is not known"):
+        await create(survivor, "uncertain")
+    survivor.dies_at = "before"
+    with pytest.raises(Cut):
+        await go_on_alone(survivor)
+    await swarm.come_to_rest(lost)
+    [fork] = [one.event for one in events(survivor) if isinstance(one.event, ClusterForked)]
+    assert (fork.uncertain_from, fork.position, await configs(survivor)) == (end + 1, end + 2, {"uncertain"})
+
+
+@given(3, others=1)
+async def test_a_join_goes_on_with_the_next_manager_if_one_is_cut_off(swarm: Swarm) -> None:
+    first, _, cut_off, new = swarm.hosts
+    token = (await must(first, "GET", "/swarm"))["JoinTokens"]["Worker"]
+    swarm.switch.blocked = {frozenset((cut_off.address, host.address)) for host in swarm.hosts[:2]}
+    body = {**addresses(new), "RemoteAddrs": [cut_off.address, first.address], "JoinToken": token}
+    await must(new, "POST", "/swarm/join", body)
+
+
+def test_a_new_manager_of_a_locked_swarm_never_stores_the_key_of_values_unlocked(tmp_path: Path) -> None:
+    """SWM-06."""
+
+    async def story(swarm: Swarm) -> None:
+        first, worker, new = swarm.hosts
+        await swarm.found(1, 1, AutoLockManagers=True)
+        with patch.object(KeyFile, "write", autospec=True, side_effect=KeyFile.write) as write:
+            await swarm.join(new, "Manager", first)
+            await swarm.set_role(worker.status.node_id, "manager", first)
+            await swarm.come_to_rest()
+        assert {bool(call.args[2]) for call in write.call_args_list if call.args[1].values} == {True}
+
+    play(tmp_path, 3, story)
