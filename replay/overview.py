@@ -11,6 +11,7 @@ from replay.local_time import LocalTime
 from replay.log_end import end_of
 from replay.logs import Source
 from replay.reader import LogReader
+from replay.swarm.quorum import outages
 from replay.swarm.why import SwarmStories
 from replay.swarm.why_task import TaskStories
 from replay.why import network_name
@@ -22,4 +23,5 @@ def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[R
         swarm = SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
         found = (*swarm.failures(events), *TaskStories(swarm).failures(events))
         return tuple(sorted(found, key=lambda failure: -failure.position))
-    return failures(reader, events, partial(network_name, reader), log_end=end_of(reader))
+    own = (*failures(reader, events, partial(network_name, reader), log_end=end_of(reader)), *outages(events))
+    return tuple(sorted(own, key=lambda failure: -failure.time_ms))

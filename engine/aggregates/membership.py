@@ -82,6 +82,12 @@ class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
     point: ForkPoint
 
 
+class ReportQuorum(MembershipCommand, frozen=True, kw_only=True):
+    """lost_at: since when this manager has known no leader; 0 if it knows one."""
+
+    lost_at: int
+
+
 class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
     at: int
 
@@ -137,6 +143,14 @@ class MembershipLogForked(Event, frozen=True, kw_only=True):
     point: ForkPoint
 
 
+class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
+    """This manager has known no leader since `lost_at`; with `regained`, until now."""
+
+    NAME: ClassVar[str] = "membership.quorum_changed"
+    lost_at: int
+    regained: bool = False
+
+
 class MembershipLeft(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "membership.left"
     at: int
@@ -160,6 +174,7 @@ MembershipEvent = (
     | MembershipManagersChanged
     | MembershipForked
     | MembershipLogForked
+    | MembershipQuorumChanged
     | MembershipLeft
     | ClusterChanged
 )
@@ -176,6 +191,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.JOINED, MembershipManagersChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipForked): (MembershipStatus.JOINED, "user"),
     (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipQuorumChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
 }
@@ -192,6 +208,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     managers: tuple[str, ...] = ()
     history: str = ""
     told: int = 0
+    quorum_lost_at: int = 0
     must_fork: bool = False
     fork: ForkPoint = ForkPoint()
 
@@ -219,11 +236,13 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
         case MembershipLogForked():
             return replace(state, must_fork=False, fork=event.point)
         case MembershipRoleChanged():
-            return replace(state, peer=event.peer, history=event.history or state.history, told=0)
+            return replace(state, peer=event.peer, history=event.history or state.history, told=0, quorum_lost_at=0)
         case MembershipManagersChanged():
             return replace(state, managers=event.managers)
         case ClusterChanged():
             return replace(state, told=event.position)
+        case MembershipQuorumChanged():
+            return replace(state, quorum_lost_at=0 if event.regained else event.lost_at)
         case MembershipLeft():
             return MembershipState()
         case _:
@@ -231,7 +250,14 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
 
 
 MembershipCommands = (
-    ReportJoined | ReportRole | ReportManagers | ForkCluster | ReportLogForked | LeaveCluster | ReportClusterChange
+    ReportJoined
+    | ReportRole
+    | ReportManagers
+    | ForkCluster
+    | ReportLogForked
+    | ReportQuorum
+    | LeaveCluster
+    | ReportClusterChange
 )
 
 
@@ -254,6 +280,9 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             )
         case ReportLogForked():
             return (MembershipLogForked(point=command.point),) if state.must_fork else ()
+        case ReportQuorum(lost_at=lost_at):
+            quorum = MembershipQuorumChanged(lost_at=lost_at or state.quorum_lost_at, regained=not lost_at)
+            return (quorum,) if bool(lost_at) != bool(state.quorum_lost_at) else ()
         case LeaveCluster():
             return (MembershipLeft(at=command.at),)
         case ReportClusterChange():

@@ -38,6 +38,8 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
     node: bytes
     certificate: bytes
     roots: tuple[str, ...]
+    retired: tuple[int, ...] = ()
+    """The Raft members whose certificates this node refuses."""
 
     def __repr__(self) -> str:
         return "NodeKeys(***)"

@@ -159,7 +159,7 @@ def sign(
             raise BadCertificate("the certificate request is not signed by its key")
         public_key = asked.public_key()
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise BadCertificate(f"this is no certificate request: {error}") from error
+        raise BadCertificate("the certificate request can not be read") from error
     if not isinstance(public_key, ec.EllipticCurvePublicKey):
         raise BadCertificate("the key of a certificate request must be one of an elliptic curve")
     signer = x509.load_pem_x509_certificate(root.trust.certificate.encode())
@@ -203,7 +203,7 @@ def check_request(request: bytes) -> None:
         asked = x509.load_pem_x509_csr(request)
         plain = request.isascii() and request.count(b"-----BEGIN") == 1 and not asked.subject and not asked.attributes
     except (ValueError, x509.InvalidVersion) as error:
-        raise BadCertificate(f"this is no certificate request: {error}") from error
+        raise BadCertificate("the certificate request can not be read") from error
     if not plain:
         raise BadCertificate("a certificate request must not ask for names or extensions")
 

@@ -171,6 +171,8 @@ class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
     certificate: bytes = b""
     period_s: float = HEARTBEAT_S
     history: str = ""
+    retired: tuple[int, ...] = ()
+    """The numbers of former managers."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -13,7 +13,7 @@ import trio
 from engine.aggregates.values.cluster import Role
 from engine.drivers.ports.peers import Channel, Credentials, PeerGone, PeerNetwork
 from engine.peers.certificates import BadCertificate, Identity, identity_of
-from engine.peers.frames import Frames
+from engine.peers.frames import WORKER_BYTES_MAX, Frames
 
 CONNECT_S = 5.0
 
@@ -49,6 +49,8 @@ async def dial(
     host, port = address
     with trio.move_on_after(CONNECT_S):
         connection = await identified(await network.connect(host, port, credentials))
+        if not credentials.roots:  # anybody may have answered
+            connection.frames.bytes_max = WORKER_BYTES_MAX
         other = connection.identity
         if other is not None and (other.node_id == node_id if node_id else other.role is Role.MANAGER):
             return connection

@@ -31,7 +31,9 @@ from engine.peers.secure import SecureStream, identified
 
 GREETING_S = 5.0
 BYTES_MAX = {Role.MANAGER: FRAME_BYTES_MAX, Role.WORKER: WORKER_BYTES_MAX, None: STRANGER_BYTES_MAX}
-"""The maximal length of a frame, by the role in the certificate."""
+"""The maximal length of a frame after the first, by the role in the certificate."""
+CONNECTIONS_MAX = 64
+"""Of one node with a certificate."""
 STRANGERS_MAX = 64
 """The maximal number of connections without a first frame or a certificate. A further one ends another of them."""
 
@@ -60,6 +62,7 @@ class PeerServer:
         self._credentials = credentials
         self._handler = handler
         self._strangers: list[_Stranger] = []
+        self._open: list[str] = []
         self._bulkhead = Bulkhead("other nodes")
 
     async def run(self, listener: PeerListener) -> None:
@@ -105,16 +108,23 @@ class PeerServer:
             connection = await identified(await caller.handshake(self._credentials()))
             frames = connection.frames
             role = connection.identity.role if connection.identity is not None else None
-            frames.bytes_max = BYTES_MAX[role]
+            frames.bytes_max = STRANGER_BYTES_MAX
             try:
-                return connection, await frames.receive(FIRST_FRAME)
+                first = await frames.receive(FIRST_FRAME)
             except BaseException:
                 await frames.aclose()
                 raise
+            frames.bytes_max = BYTES_MAX[role]
+            return connection, first
         raise PeerGone("it did not say what it wants")
 
     async def _answer(self, first: FirstFrame, connection: SecureStream) -> None:
+        node_id = connection.identity.node_id if connection.identity is not None else ""
+        self._open.append(node_id)
         try:
+            if node_id and self._open.count(node_id) > CONNECTIONS_MAX:
+                await connection.frames.send(Refused(f"this node has {CONNECTIONS_MAX} connections already"))
+                return
             with ungrouped():
                 await self._handler.handle(first, connection)
         except PeerGone:
@@ -123,4 +133,5 @@ class PeerServer:
             with trio.move_on_after(GREETING_S):
                 await connection.frames.send(Refused(error.message))
         finally:
+            self._open.remove(node_id)
             await connection.frames.aclose()

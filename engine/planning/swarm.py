@@ -213,7 +213,7 @@ def is_address(text: str) -> bool:
         ipaddress.ip_address(host)
     except (Rejected, ValueError):
         return False
-    return True
+    return re.fullmatch(r"[!-~]{1,80}", text) is not None  # the zone of an IPv6 address may be any text
 
 
 def join_address(host: str, port: int) -> str:

@@ -24,6 +24,7 @@ from engine.projections.states import States
 from engine.projections.tasks import TaskIndex
 
 S = TypeVar("S")
+SHORT_ID_MIN = 4
 
 
 class Named(States[S]):
@@ -43,11 +44,12 @@ class Named(States[S]):
             return state
         kind = self._decider.name.removeprefix("swarm_")
         found = [each for each in self if self.name_of(each) == reference and is_shown(each)]
-        if not found and reference:
-            found = [
+        # A node chooses its own host name, which must not capture the short id of another.
+        if reference and (not found or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
+            found += [
                 state
                 for key in self.keys()
-                if key.startswith(reference) and (state := self.get(key)) and is_shown(state)
+                if key.startswith(reference) and (state := self.get(key)) and is_shown(state) and state not in found
             ]
         if not found:
             raise Rejected(Reason.NOT_FOUND, f"{kind} {reference} not found")

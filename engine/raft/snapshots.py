@@ -181,7 +181,10 @@ class Snapshots:
                     piece = await self._ask(source, PieceRequest(position, file.tell()))
                 if waiting.cancelled_caught:
                     raise SegmentError("it does not answer")
-                if not piece.data or piece.size > segments.FOREIGN_BYTES_MAX:
+                if (
+                    len(piece.data) < min(PIECE_BYTES, piece.size - file.tell())
+                    or piece.size > segments.FOREIGN_BYTES_MAX
+                ):
                     raise SegmentError("its segment is cut short, or too long")
                 digest.update(piece.data)
                 await trio.to_thread.run_sync(file.write, piece.data)

@@ -37,7 +37,20 @@ from replay.swarm.words import BOOKKEEPING, image_of, with_node_names
 from replay.to_plain import with_short_ids
 from replay.world import SINGLE, World, familiar
 
-LANES = ("container", "network", "image", "volume", "daemon", "cluster", "node", "secret", "config", "service", "task")
+LANES = (
+    "container",
+    "network",
+    "image",
+    "volume",
+    "daemon",
+    "membership",
+    "cluster",
+    "node",
+    "secret",
+    "config",
+    "service",
+    "task",
+)
 REFUSALS = "refusal:all"
 """The one row of all refused requests."""
 _FAILURES = (
@@ -137,6 +150,7 @@ class Painter:
             nameless = (
                 "refusals" if lane.stream == REFUSALS else lane.kind if lane.kind in SINGLE.values() else short(key)
             )
+            nameless = "membership" if lane.stream.startswith("membership:") else nameless
             lane.label = lane.names[-1] if lane.names else nameless
             lane.node = key if lane.kind == "node" else getattr(self._world.states.get(lane.stream), "node_id", "")
             lane.group = self._world.label(f"node:{lane.node}") if lane.node else ""

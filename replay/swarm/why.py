@@ -20,6 +20,7 @@ from replay.people import as_sentences, is_person, person
 from replay.reader import LogReader
 from replay.recent_changes import Change
 from replay.swarm.objects import state_of, swarm_stream
+from replay.swarm.quorum import outages
 from replay.swarm.words import BOOKKEEPING, with_node_names
 from replay.to_plain import SECOND_NS
 from replay.why import Story
@@ -79,8 +80,20 @@ class SwarmStories:
         managers = [state_of(self.log, node.DECIDER, key) for key in sorted(state.managers)]
         how, failure = self._election(led)
         text = f"The last leader in the log is node {state.leader}, since {self.times.since(led.time_ns)}. {how}"
+        leaderless = [
+            f"node {node_id}: {outage.text}"
+            for node_id, log in self.own_logs.items()
+            for outage in outages(log.history(f"membership:{membership.SELF}"))[-1:]
+        ]
         listed = ", ".join(f"node {one.id} {one.status.value}" for one in managers)
-        return self.story(own, text, ("managers", listed), ("origin", self.did(own[0], "created it")), failure=failure)
+        return self.story(
+            own,
+            text,
+            ("no leader", " ".join(leaderless)),
+            ("managers", listed),
+            ("origin", self.did(own[0], "created it")),
+            failure=failure,
+        )
 
     def _election(self, led: Recorded) -> tuple[str, bool]:
         """Return why the leader before an election went, and whether that was a failure."""
@@ -114,10 +127,21 @@ class SwarmStories:
             own,
             text,
             ("earlier", self.went_down(downs[-1]) if downs else ""),
+            ("leadership", self._lost_leadership(state.id)),
             ("role", self.setting(own, "role")),
             ("availability", self.setting(own, "availability")),
             failure=state.status is node.NodeStatus.DOWN and state.message == node.SILENT,
         )
+
+    def _lost_leadership(self, node_id: str) -> str:
+        """Return how a node's last time as the leader ended; "" if none has."""
+        leader, last = "", None
+        for recorded in self.log.history(swarm_stream(self.log)):
+            if isinstance(recorded.event, cluster.ClusterLed):
+                if leader == node_id and recorded.event.node_id != node_id:
+                    last = recorded
+                leader = recorded.event.node_id
+        return f"Another node followed it {self.times.at(last.time_ns)}. {self._election(last)[0]}" if last else ""
 
     def setting(self, own: Sequence[Recorded], field: str) -> str:
         """Return who last changed a node's role or availability; "" if nobody has."""

@@ -55,6 +55,8 @@ def of_swarm(event: Event) -> str:
             return f"down: {event.message}"
         case node.NodeManagerChanged() | membership.MembershipRoleChanged():
             return f"became a {'manager' if event.peer else 'worker'}"
+        case membership.MembershipQuorumChanged():
+            return "has a leader again" if event.regained else "reaches no majority of managers, and has no leader"
         case membership.MembershipJoined():
             return f"joined a swarm as a {'manager' if event.peer else 'worker'}, node {event.node_id}"
         case task_file.FileCreated():

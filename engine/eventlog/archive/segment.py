@@ -31,6 +31,8 @@ from engine.eventlog.codec import LogError
 MAGIC = b"ISHSEG1\n"
 BLOCK_EVENTS = 4096
 MARK_BYTES = 4
+ROW_BYTES = 256
+"""The memory of a decoded row besides its event."""
 LEVEL = 12
 """zstd's level. On a log of containers, level 12 takes four times as long as level 3 and saves a third of the size."""
 
@@ -154,6 +156,8 @@ class SegmentFile:
     def commits(self, place: BlockPlace, *, trusting: bool = False) -> list[Commit]:
         """Return the commits of a block, in order. trusting: without leaves, for callers that need only rows."""
         with self._columns(place) as columns:
+            if self._bytes_max:
+                _check_sizes(columns, self._bytes_max)
             return list(_commits(columns, trusting))
 
     def proof(self, place: BlockPlace, kind: str) -> Proof:
@@ -264,6 +268,14 @@ def _place(group: Sequence[Commit], offset: int, length: int, seal: bytes) -> Bl
         seal=seal,
         streams=b"".join(value.to_bytes(4, "big") for value in hashes),
     )
+
+
+def _check_sizes(columns: _Columns, bytes_max: int) -> None:
+    """Check that the rows of a foreign block take little more memory than the block."""
+    if min(columns.lengths, default=0) < 0 or sum(columns.lengths) != len(columns.states):
+        raise ValueError("the lengths of the events are not those of their bytes")
+    if max(len(columns.lengths), len(columns.sizes)) * ROW_BYTES > bytes_max or min(columns.sizes, default=1) < 1:
+        raise ValueError("the block has too many events, or empty commits")
 
 
 def _check_place(place: BlockPlace, columns: _Columns) -> None:

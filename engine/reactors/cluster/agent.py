@@ -154,5 +154,5 @@ class Agent:
             self.trouble, self.ousted, self._period_s = "", False, orders.period_s
             self._tried_at.clear()
             await self._take(orders)
-            await self.identity.take(orders.roots, orders.certificate)
+            await self.identity.take(orders.roots, orders.certificate, orders.retired)
             self.admitted.set()

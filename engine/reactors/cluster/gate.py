@@ -23,6 +23,7 @@ from engine.peers.frames import (
     CALL,
     OLD_HISTORY,
     RAFT_MESSAGES,
+    WORKER_BYTES_MAX,
     Answer,
     AskRoot,
     AskToJoin,
@@ -46,7 +47,6 @@ from engine.raft.messages import PeerID
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
 
-MANAGERS_MAX = 256
 CALLS_MAX = 256
 """The maximal number of concurrent calls of one manager. Further calls wait."""
 NO_TOKEN = "A valid join token is necessary to join this cluster"  # noqa: S105 - words, not a token
@@ -71,6 +71,8 @@ class Gate:
             raise forbidden(rejected.message) from rejected
 
     async def _handle(self, first: FirstFrame, connection: SecureStream) -> None:
+        if not isinstance(first, RaftHello | CallsHello):  # a former manager still has a manager's certificate
+            connection.frames.bytes_max = min(connection.frames.bytes_max, WORKER_BYTES_MAX)
         match first:
             case AskRoot():
                 root = self._manager.cluster_root
@@ -103,9 +105,8 @@ class Gate:
         """Receive Raft's messages until the connection ends, or until the same manager opens another one, because it
         may have restarted."""
         manager = self._manager
-        for peer, address in (*hello.managers[:MANAGERS_MAX], (hello.sender, hello.address)):
-            if is_address(address):
-                manager.learn_address(peer, address)
+        named = (*hello.managers, (hello.sender, hello.address))
+        manager.learn_addresses({peer: address for peer, address in named if is_address(address)})
         earlier = self._incoming.get(hello.sender)
         if earlier is not None:
             earlier.cancel()
@@ -136,10 +137,9 @@ class Gate:
                 reply = await self._manager.log.answer(call.request)
             except (msgspec.MsgspecError, ValueError, RecursionError) as error:
                 raise forbidden(f"the command can not be read: {error}") from error
-            finally:
-                room.release()
             async with sending:
                 await frames.send(Answer(call.number, reply))
+            room.release()
 
         async with trio.open_nursery() as nursery:
             while True:
@@ -205,13 +205,14 @@ class Gate:
 
     def _check_manager(self, identity: Identity | None, history: str, sender: PeerID | None = None) -> None:
         """Check the certificate and the log's data about the manager, because a demoted one keeps its certificate for a
-        while. A member that the log does not know yet is believed by its certificate: it may be the leader, from which
-        this manager must learn of it. Raises PortError."""
+        while. Only for Raft's messages, a follower believes the certificate of a member that its log does not have
+        yet: that may be the leader, from which it must learn of it. Raises PortError."""
         member = self._check_member(identity)
         node_id = member.node_id
         self._check_history(history)
         state = self._manager.log.application.state(NODE, node_id)
-        peers = {state.peer, member.peer} - {0, *state.former_peers}
+        believed = member.peer if sender is not None and not self._manager.log.node.may_decide else 0
+        peers = {state.peer, believed} - {0, *state.former_peers}
         if not peers or (sender is not None and sender not in peers):
             raise forbidden(f"node {node_id} is no manager of this swarm")
 

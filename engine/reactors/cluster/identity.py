@@ -18,6 +18,7 @@ from engine.entropy import Entropy
 from engine.errors import PortError
 from engine.eventlog.cluster_keys import KEY_BYTES, KeyFile, NodeKeys, Sealer
 from engine.peers import certificates
+from engine.peers.frames import PeerGone
 from engine.peers.secure import SecureStream, dial
 from engine.planning.swarm import PORT, split_address
 from engine.reactors.base import ReactorContext
@@ -79,12 +80,21 @@ class NodeIdentity:
 
     async def dial(self, address: str, node_id: str = "") -> SecureStream:
         """Connect as this node to the manager at `host:port`. See `engine.peers.secure.dial`. Raises PeerGone."""
-        return await dial(self._context.ports.peers, split_address(address, PORT), self.credentials, node_id)
+        connection = await dial(self._context.ports.peers, split_address(address, PORT), self.credentials, node_id)
+        if not node_id and connection.identity is not None and connection.identity.peer in self.keys.retired:
+            await connection.frames.aclose()
+            raise PeerGone(f"{address} is no longer a manager")
+        return connection
 
-    async def take(self, roots: tuple[str, ...], certificate: bytes = b"") -> None:
+    async def take(self, roots: tuple[str, ...], certificate: bytes = b"", retired: tuple[int, ...] = ()) -> None:
         """Apply the leader's orders. certificate: b"" keeps the current one. Raises PortError."""
         async with self._lock:
-            keys = replace(self.keys, roots=roots, certificate=certificate or self.keys.certificate)
+            keys = replace(
+                self.keys,
+                roots=roots,
+                certificate=certificate or self.keys.certificate,
+                retired=retired or self.keys.retired,
+            )
             await self._write(keys, self.unlock_key)
         if certificate:
             self._renewed_at = utc(self._context.clock.now_ns())

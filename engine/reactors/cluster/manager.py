@@ -20,7 +20,7 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Decider, Reason, Rejected
-from engine.aggregates.membership import SELF, MembershipState
+from engine.aggregates.membership import SELF, MembershipState, ReportQuorum
 from engine.aggregates.node import STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
@@ -37,6 +37,7 @@ from engine.peers.secure import SecureStream
 from engine.peers.server import PeerServer
 from engine.planning.swarm import PORT, PREPARING, split_address
 from engine.projections.cluster import ClusterViews
+from engine.projections.raft_members import MembersEver
 from engine.raft.messages import PeerID
 from engine.raft.node import NotLeading
 from engine.raft.snapshots import Compaction
@@ -58,6 +59,8 @@ READ_S = 2.0
 returned."""
 RENEWAL_CHECK_S = 30.0
 LEADERLESS_S = 2.0
+NO_QUORUM_S = 5.0
+MANAGERS_MAX = 256
 GOODBYE_S = 0.5
 
 logger = logging.getLogger("ishmael.swarm")
@@ -88,6 +91,7 @@ class Manager:
         self._context = context
         self._describe = describe
         self._found = found
+        self._members_ever = MembersEver()
         self._learned: dict[PeerID, str] = {}
         self.connections = PeerConnections(self)
         self.log = ClusterLog(
@@ -102,7 +106,7 @@ class Manager:
             ),
             deciders=CLUSTER_DECIDERS,
             clock=context.clock,
-            projections=self.views.all(),
+            projections=(*self.views.all(), self._members_ever),
         )
         self.authority = Authority(self, context.ports.peers)
         self.settings = Settings(self)
@@ -125,6 +129,7 @@ class Manager:
                 async with trio.open_nursery() as nursery:
                     run_forever(nursery, "cluster news", news.run)
                     run_forever(nursery, "node identity", self._keep_identity)
+                    run_forever(nursery, "quorum", self._record_quorum)
                     run_forever(nursery, "leader", self.duties.run)
                     run_forever(nursery, "session with the leader", self.agent.run)
                     self.services.start(nursery)
@@ -141,6 +146,18 @@ class Manager:
             stopped = ReportNodeDown(node_id=self.node_id, at=self.now_ns(), message=STOPPED)
             with trio.move_on_after(GOODBYE_S), contextlib.suppress(PortError, Rejected):
                 await self.execute(stopped, cause=_cause("node"))
+
+    async def _record_quorum(self) -> None:
+        """Record times without a leader in this node's own log, because the cluster's cannot be written then."""
+        while True:
+            since = self.now_ns()
+            with trio.move_on_after(NO_QUORUM_S):
+                while self.log.leader is None:
+                    await self.log.node.changed.wait()
+            lost = self.log.leader is None
+            await self._context.report_with_retry("cluster", "quorum", ReportQuorum(lost_at=since if lost else 0))
+            while (self.log.leader is None) == lost:
+                await self.log.node.changed.wait()
 
     def _compaction(self) -> Compaction:
         spec = self.views.cluster.spec if self.views.cluster is not None else ClusterSpec()
@@ -218,8 +235,9 @@ class Manager:
         return bool(node.peer) and node.peer == self.log.leader
 
     def is_reachable(self, node: NodeState) -> bool:
-        """Whether a manager responds: to the leader, according to the log, which is what other managers know."""
-        heard = not self.log.node.may_decide or self.connections.is_connected(PeerID(node.peer))
+        """Whether a manager responds: to the leader, according to the log, which is what other managers know.
+        Without a leader, this manager's own connections count."""
+        heard = self.log.leader not in (None, self.log.id) or self.connections.is_connected(PeerID(node.peer))
         return node.id == self.node_id or (heard and node.status is NodeStatus.READY)
 
     @property
@@ -242,6 +260,11 @@ class Manager:
     def new_peer(self) -> PeerID:
         """Return an unused number for a member."""
         return PeerID(ids.new_peer(self._context.entropy))
+
+    @property
+    def retired(self) -> tuple[int, ...]:
+        """The numbers of former managers."""
+        return tuple(sorted(self._members_ever.peers - {node.peer for node in self.views.nodes}))
 
     def keys_for(self, peer: int) -> ManagerKeys | None:
         """Return what makes a node the manager with this number; None for 0."""
@@ -279,14 +302,15 @@ class Manager:
         node = next((node for node in self.views.nodes if node.peer == peer), None)
         if node is not None:
             # The old part of a log that is catching up may have an address from before `--force-new-cluster`.
-            return await self.identity.dial(self._learned.get(peer, node.manager_address), node.id)
+            address = node.manager_address if self.is_prepared else self._learned.get(peer, node.manager_address)
+            return await self.identity.dial(address, node.id)
         if peer not in self._learned:
             raise PeerGone(f"manager {peer} is not known")
         return await self.identity.dial(self._learned[peer])
 
-    def learn_address(self, peer: PeerID, address: str) -> None:
-        """Store the address of a manager that has connected: a new manager has no log yet that contains the others."""
-        self._learned[peer] = address
+    def learn_addresses(self, addresses: dict[PeerID, str]) -> None:
+        """Store the addresses that another manager has named: a new manager has no log yet that contains them."""
+        self._learned = dict([*self._learned.items(), *addresses.items()][-MANAGERS_MAX:])
 
     def hello(self, peer: PeerID) -> RaftHello:
         managers = tuple((PeerID(node.peer), node.manager_address) for node in self.views.nodes if node.peer)
@@ -338,7 +362,7 @@ class Manager:
     async def _order_itself(self, own: NodeState) -> None:
         """Do for the leader what a session does for other nodes. Raises NotLeading when its term is over."""
         identity, term = self.identity, self.log.node.term
-        await identity.take(self.cluster.trusted)
+        await identity.take(self.cluster.trusted, retired=self.retired)
         if identity.is_due:
             try:
                 certificate = await self.authority.renew(self.node_id, certificates.request_of(identity.keys.node))

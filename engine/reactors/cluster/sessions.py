@@ -30,6 +30,9 @@ MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
 GATHER_S_PER_NODE = 0.002
 """Each change of a node wakes all sessions, so a large cluster looks at its changes less often."""
+REPORT_BYTES_MAX = 16 << 10
+BURST, REFILL_S = 30, 10.0
+"""A node may cause this many events and certificates at once, and then one in this time: all managers keep them."""
 WATCH_S = 1.0
 PERIOD_S_MIN = 0.1
 SILENCE = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH})
@@ -43,6 +46,7 @@ class Sessions:
         self._addresses: tuple[int, tuple[str, ...]] = 0, ()
         self._heard: dict[NodeID, float] = {}
         self._last_warning = ""
+        self._refilled_at: dict[NodeID, float] = {}
 
     @property
     def period_s(self) -> float:
@@ -63,6 +67,7 @@ class Sessions:
             await frames.send(Refused(f"node {node_id} is not part of this swarm: it was removed"))
             return
         self._newest[node_id] = frames
+        frames.bytes_max = REPORT_BYTES_MAX
         session = _Session(self, node_id, frames)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(session.listen, nursery.cancel_scope)
@@ -78,10 +83,19 @@ class Sessions:
             await node.changed.wait()
         scope.cancel()
 
+    def _may_cost(self, node_id: NodeID) -> bool:
+        """Take one from a node's allowance. If there is none, its next heartbeat says the same again."""
+        now = trio.current_time()
+        refilled_at = max(self._refilled_at.get(node_id, now), now) + REFILL_S
+        if refilled_at > now + BURST * REFILL_S:
+            return False
+        self._refilled_at[node_id] = refilled_at
+        return True
+
     async def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
         """Return b"" if none can be signed now. The node stays ready, and asks again."""
         try:
-            return await self._manager.authority.renew(node_id, request)
+            return await self._manager.authority.renew(node_id, request) if self._may_cost(node_id) else b""
         except PortError as error:
             if error.message != self._last_warning:
                 logger.warning("the certificate of node %s is not renewed yet: %s", node_id, error.message)
@@ -110,6 +124,7 @@ class Sessions:
             manager=manager.keys_for(node.peer),
             period_s=self.period_s,
             history=manager.history,
+            retired=manager.retired,
         )
 
     def _manager_addresses(self) -> tuple[str, ...]:
@@ -128,7 +143,7 @@ class Sessions:
             return True
         node = self._manager.views.nodes.get(node_id)
         said = (NodeStatus.READY, report.description, report.address)
-        if node is not None and (node.status, node.description, node.address) != said:
+        if node is not None and (node.status, node.description, node.address) != said and self._may_cost(node_id):
             await self._execute(
                 ReportNodeReady(node_id=node_id, at=at, description=report.description, address=report.address)
             )

@@ -18,6 +18,7 @@ from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
 from engine.reactors.cluster.manager import Manager
 from replay.cli import main as replay
+from replay.swarm.quorum import outages
 from tests.simulation.lives import Cut
 from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
 from tests.simulation.swarm.hosts import Host
@@ -252,3 +253,17 @@ def test_a_new_manager_of_a_locked_swarm_never_stores_the_key_of_values_unlocked
         assert {bool(call.args[2]) for call in write.call_args_list if call.args[1].values} == {True}
 
     play(tmp_path, 3, story)
+
+
+@given(3)
+async def test_a_manager_without_a_majority_shows_whom_it_misses_and_records_the_outage(swarm: Swarm) -> None:
+    *dead, survivor = swarm.hosts
+    for host in dead:
+        host.stay_down()
+    await trio.sleep(20)
+    listed = await must(survivor, "GET", "/nodes")
+    assert [node["ManagerStatus"]["Reachability"] for node in listed].count("unreachable") == 2
+    swarm.heal()
+    await swarm.come_to_rest()
+    [outage] = outages(survivor.engine.reactor_context.application.history("membership:self"))
+    assert "reached no majority for 2" in outage.text

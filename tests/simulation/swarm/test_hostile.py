@@ -1,0 +1,71 @@
+"""What a node with a valid certificate cannot do to its swarm."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from engine.aggregates.values.cluster import NodeDescription
+from engine.peers import certificates
+from engine.peers.frames import CALL_REPLY, ORDERS, CallsHello, PeerGone, Report, SessionHello
+from engine.peers.frames import Refused as RefusedFrame
+from engine.peers.secure import dial
+from engine.peers.server import CONNECTIONS_MAX
+from engine.reactors.cluster.identity import NodeIdentity
+from engine.reactors.cluster.sessions import BURST
+from tests.simulation.swarm.hosts import Host
+from tests.simulation.swarm.swarm import Refused, Swarm, must
+from tests.simulation.swarm.test_stories import given
+
+
+def identity_of(host: Host) -> NodeIdentity:
+    return host.engine._reactors.swarm._part.agent.identity
+
+
+@given(2, 1)
+async def test_a_worker_does_not_obey_a_former_manager(swarm: Swarm) -> None:
+    first, former, worker = swarm.hosts
+    kept = identity_of(former).credentials
+    await swarm.set_role(former.status.node_id, "worker", first)
+    await swarm.come_to_rest()
+    listener = await former.peers.listen(former.address, 2377)
+
+    async def pose(caller) -> None:
+        await (await caller.handshake(kept)).stream.aclose()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(listener.serve, lambda caller: nursery.start_soon(pose, caller))
+        with pytest.raises(PeerGone, match="no longer a manager"):
+            await identity_of(worker).dial(former.address)
+        nursery.cancel_scope.cancel()
+
+
+@given(1, 1)
+async def test_a_certificate_of_a_manager_that_the_log_does_not_have_gives_no_commands(swarm: Swarm) -> None:
+    first, worker = swarm.hosts
+    own = identity_of(worker).credentials
+    forged = own._replace(certificate=await first.manager.authority.sign("nobody", 7, certificates.request_of(own.key)))
+    frames = (await dial(worker.peers, (first.address, 2377), forged)).frames
+    await frames.send(CallsHello(""))
+    assert "is no manager" in (await frames.receive(CALL_REPLY)).words
+    await frames.aclose()
+
+
+@given(1, 1)
+async def test_a_worker_fills_neither_the_log_nor_the_port_and_takes_no_other_id(swarm: Swarm) -> None:
+    first, worker = swarm.hosts
+    before, short_id = first.manager.log.application.position, first.status.node_id[:6]
+    held = [(await identity_of(worker).dial(first.address)).frames]
+    await held[0].send(SessionHello())
+    for number in range(10 * BURST):
+        await held[0].send(Report(NodeDescription(hostname=short_id, nano_cpus=number), worker.address))
+    await trio.sleep(0.5)
+    assert before < first.manager.log.application.position <= before + BURST
+    with pytest.raises(Refused, match="is ambiguous"):
+        await must(first, "GET", f"/nodes/{short_id}")
+    for _ in range(CONNECTIONS_MAX):
+        held.append((await identity_of(worker).dial(first.address)).frames)
+        await held[-1].send(SessionHello())
+    assert isinstance(await held[-1].receive(ORDERS), RefusedFrame)
+    for frames in held:
+        await frames.aclose()
