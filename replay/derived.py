@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Decider, Recorded
 from engine.eventlog.archive import states
 from engine.eventlog.archive.segment import Row
@@ -25,6 +25,7 @@ from engine.eventlog.catch_up import catch_up
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.fingerprint import fingerprint_of
 from engine.projections.base import Projection
+from engine.projections.cluster import ClusterViews
 from engine.projections.events_feed import EventsFeed
 from engine.projections.states import States
 from engine.projections.views import Views
@@ -83,7 +84,7 @@ def read_views(path: Path) -> SavedViews:
 
 def check(path: Path, saved: SavedViews, find: Find, note: Note, feed: FeedComparison | None = None) -> None:
     """Fold the log at a path, and compare. Blocking: some microseconds per event."""
-    codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
+    codec = EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
     try:
         with LogReader(path, codec) as reader:
             _Comparison(reader, codec, find, note, feed).run(saved)
@@ -100,7 +101,7 @@ class _World:
     kinds: frozenset[str] = frozenset()
 
     def __init__(self) -> None:
-        self.deciders: Mapping[str, Decider[Any]] = {decider.name: decider for decider in ALL_DECIDERS}
+        self.deciders: Mapping[str, Decider[Any]] = {decider.name: decider for decider in EVERY_DECIDER}
         self.states: dict[str, dict[str, Any]] = {kind: {} for kind in self.deciders}
 
     def before(self, stream: str, _version: int) -> Any:
@@ -139,7 +140,7 @@ class _Comparison:
         self._note = note
         self._world = _World()
         self._position = 0
-        self._marks = {decider.name: fingerprint_of(decider) for decider in ALL_DECIDERS}
+        self._marks = {decider.name: fingerprint_of(decider) for decider in EVERY_DECIDER}
 
     def run(self, saved: SavedViews) -> None:
         archive = self._reader.archive
@@ -208,7 +209,8 @@ class _Comparison:
 
     def _compare_views(self, saved: SavedViews) -> None:
         self._advance(saved.position)
-        own = {view.name: view for view in Views.empty(EventsFeed()).all() if isinstance(view, States)}
+        views = ClusterViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
+        own = {view.name: view for view in views.all() if isinstance(view, States)}
         for row in saved.views:
             view = own.get(row.name)
             if view is None or row.position != saved.position or row.fingerprint != fingerprint_of(type(view)):

@@ -71,6 +71,9 @@ def find(log: LogReader, word: str) -> str:
     if not found and word in ("swarm", "leader"):
         return swarm_stream(log)
     found = found or sorted(log.streams(*(f"{kind}:{name}" for kind in kinds)))
+    if not found and (stack := log.streams(f"name:service/{word.lower()}_")):
+        services = ", ".join(sorted(stream.partition("/")[2] for stream in stack))
+        raise NotFoundError(f"{word!r} is a stack; name one of its services: {services}")
     if not found:
         raise NotFoundError(f"the log has nothing that is called {word!r}")
     if found[1:]:
@@ -83,11 +86,13 @@ def _called(log: LogReader, kind: str, name: str) -> list[str]:
     if kind in _LEDGERS:
         owner = owner_of(log, _LEDGERS[kind], name) or owner_of(log, _LEDGERS[kind], name.lower())
         return [f"{kind}:{owner}"] if owner else []
-    if kind == "task":  # `web.1` is the newest task of a slot, `web.1.<id>` also the name of a container
+    if kind == "task":  # `web.1` is the wanted task of a slot, or else its newest; `web.1.<id>` is one task
         service, slot, key, *_ = *name.split("."), "", ""
         owner = owner_of(log, NameKind.SERVICE, service.lower()) if slot else ""
         made = tasks_made(log, owner) if owner else ()
-        return [f"task:{one}" for one, event in made if event.slot == slot and one.startswith(key)][-1:]
+        newest = [one for one, event in made if event.slot == slot and one.startswith(key)][-SHOWN_MAX:]
+        wanted = [one for one in newest if state_of(log, task.DECIDER, one).is_wanted]
+        return [f"task:{one}" for one in (wanted or newest)[-1:]]
     nodes = (state_of(log, node.DECIDER, stream.partition(":")[2]) for stream in log.streams("node:"))
     named = sorted((one for one in nodes if one.name == name), key=lambda one: one.created_at)
     return [f"node:{one.id}" for one in [one for one in named if one.status in node.LIVING] or named[-1:]]

@@ -12,6 +12,7 @@ from engine.aggregates import cluster, daemon, membership, node
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.cluster import Role
 from replay import words
+from replay.brief import is_notable
 from replay.failures import FAILURES_MAX, Failure
 from replay.labels import Labels
 from replay.local_time import LocalTime
@@ -21,7 +22,7 @@ from replay.reader import LogReader
 from replay.recent_changes import Change
 from replay.swarm.objects import state_of, swarm_stream
 from replay.swarm.quorum import outages
-from replay.swarm.words import BOOKKEEPING, with_node_names
+from replay.swarm.words import with_node_names
 from replay.to_plain import SECOND_NS
 from replay.why import Story
 
@@ -50,7 +51,7 @@ class SwarmStories:
 
     def story(self, own: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False) -> Story:
         """Return a verdict with the latest events of its object."""
-        lately = [one for one in own if not isinstance(one.event, BOOKKEEPING)][-LATELY_MAX:]
+        lately = [one for one in own if is_notable(one)][-LATELY_MAX:]
         return Story(
             stream=own[0].stream,
             label=self.label(own[0].stream),

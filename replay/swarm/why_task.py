@@ -11,13 +11,17 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from engine.aggregates import node, service, task
+from engine.aggregates.container.events import ContainerHealthReported
 from engine.aggregates.decider import Recorded
 from engine.aggregates.task import Phase, TaskState
 from engine.aggregates.values.cluster import Availability
+from engine.aggregates.values.health import HealthStatus
+from engine.aggregates.values.service import Amounts
 from replay.failures import FAILURES_MAX, Failure
 from replay.log_end import end_of
 from replay.swarm.objects import state_of, tasks_made
 from replay.swarm.why import SwarmStories
+from replay.to_plain import human_size
 from replay.why import Story, why
 from replay.world import living_at
 
@@ -55,10 +59,15 @@ class TaskStories:
         told = self._swarm.story(
             own,
             self._fate(state),
-            ("replaces", self._fate(former) if former else ""),
+            (
+                "replaces" if state.running_at or state.is_wanted else "was to replace",
+                self._fate(former) if former else "",
+            ),
             ("origin", change and f"{state.origin.reason}: {change}"),
             ("replaced by", self._fate(heir) if heir else ""),
             ("container", container.verdict if container else self._without_container(state)),
+            ("health check", self._last_probe(state)),
+            ("requires", self._requirements(state)),
             failure=bool(state.seen.error),
         )
         return replace(told, output=container.output if container else ())
@@ -68,6 +77,25 @@ class TaskStories:
         if log is None or not any(log.history(stream)):
             return None
         return why(log, stream, self._times, log.path.parent, log_end=end_of(log))
+
+    def _last_probe(self, state: TaskState) -> str:
+        """Return the result of the probe that made a task's container unhealthy; "" if there is none in the logs."""
+        log = self._swarm.own_logs.get(state.node_id)
+        events = [one.event for one in log.history(f"container:{task.container_of(state.id)}")] if log else []
+        for event in reversed(events):
+            if isinstance(event, ContainerHealthReported) and event.status is HealthStatus.UNHEALTHY:
+                return f"exit code {event.last.exit_code}: {event.last.output.strip()}"
+        return ""
+
+    def _requirements(self, state: TaskState) -> str:
+        """Return what a task that waits for a node asks of it."""
+        if state.status is not task.TaskStatus.PENDING:
+            return ""
+        spec = state_of(self._log, service.DECIDER, state.service_id).revisions[state.revision].spec
+        reserved = spec.resources.reservations or Amounts()
+        cpus = [f"{reserved.nano_cpus / 1e9:g} CPUs"] * bool(reserved.nano_cpus)
+        memory = [f"{human_size(reserved.memory_bytes)} of memory"] * bool(reserved.memory_bytes)
+        return ", ".join((*spec.placement.constraints, *cpus, *memory))
 
     def _without_container(self, state: TaskState) -> str:
         unknown = state.seen.has_container and state.node_id not in self._swarm.own_logs
@@ -79,14 +107,16 @@ class TaskStories:
         where, error = state.node_id and f" on node {state.node_id}", seen.error and f": {seen.error}"
         if state.is_wanted and not state.has_ended:
             return f"{label} has been {seen.phase.value}{where} since {self._times.since(state.seen_at)}{error}."
-        for recorded in self._log.history(f"task:{state.id}"):
+        own = list(self._log.history(f"task:{state.id}"))
+        for recorded in own:
             match recorded.event:
                 case task.TaskWanted(desired=desired, reason=reason) if desired.is_end:
                     cause, when = self._cause(state, recorded.position, reason), self._times.at(recorded.time_ns)
                     return f"{label}{where} was told to end {when}, because {reason}. {cause}".rstrip()
                 case task.TaskEnded():
                     break
-        given_up = " The restart policy does not replace it." if state.given_up else ""
+        reasons = [one.event.reason for one in own if isinstance(one.event, task.TaskWanted) and one.event.given_up]
+        given_up = f" The restart policy does not replace it: {reasons[-1]}." if state.given_up else ""
         return f"{label} {_ENDS.get(seen.phase, 'ended')}{where} {self._times.at(state.seen_at)}{error}.{given_up}"
 
     def _cause(self, state: TaskState, position: int, reason: str) -> str:
@@ -122,11 +152,15 @@ class TaskStories:
         # Of each other slot the newest task with an error, because its successor only waits.
         ill = {one.slot: one for one in sorted(tasks, key=lambda one: (bool(one.seen.error), one.serial))}
         troubles = [self._fate(one) for slot, one in ill.items() if slot not in well] if len(well) < wanted else []
+        ended = max((one for one in tasks if not one.is_wanted), key=lambda one: one.seen_at, default=None)
+        needs = (self._requirements(one) for one in ill.values())
         text = f"{self._swarm.label(own[0].stream)} has {len(well)} of {wanted} tasks {goal.value}."
         return self._swarm.story(
             own,
             " ".join((text, *troubles[:1])),
             ("other tasks", " ".join(troubles[1:TASKS_MAX])),
+            ("requires", next(filter(None, needs), "")),
+            ("last ended", self._fate(ended) if ended and self._fate(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),
             ("last change", change),
             failure=bool(troubles),

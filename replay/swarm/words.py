@@ -12,7 +12,7 @@ from engine.aggregates.values.service import ServiceSpec
 BOOKKEEPING = (
     cluster.ClusterManagerAdded, cluster.ClusterManagerDropped, membership.ClusterChanged,
     membership.MembershipManagersChanged, service.ServiceTasksCounted, service.ServiceRevisionsDropped,
-    service.ServiceAllocated, membership.MembershipLogForked,
+    service.ServiceAllocated, membership.MembershipLogForked, node.NodeNumbered,
 )  # fmt: skip
 """Other events say the same."""
 _NODE = re.compile(r"\bnode ([0-9a-z]{25})\b")
@@ -48,7 +48,7 @@ def of_swarm(event: Event) -> str:
         case node.NodeAdmitted():
             return f"joined as a {event.spec.role.value}"
         case node.NodeUpdated(spec=spec):
-            return f"set to {spec.role.value}, {spec.availability.value}{_labels(spec.labels)}"
+            return f"updated: role {spec.role.value}, availability {spec.availability.value}{_labels(spec.labels)}"
         case node.NodeReady():
             return f"ready at {event.address}"
         case node.NodeWentDown():
@@ -98,7 +98,7 @@ def image_of(spec: ServiceSpec) -> str:
 
 
 def _outline(spec: ServiceSpec) -> str:
-    return f"{spec.mode.name}, {'' if spec.mode.is_global else f'{spec.mode.slots} of '}{image_of(spec)}"
+    return f"{spec.mode.name}, {'' if spec.mode.is_global else f'{spec.mode.slots} tasks of '}{image_of(spec)}"
 
 
 def _labels(labels: Mapping[str, str]) -> str:

@@ -87,6 +87,7 @@ def test_a_worker_says_where_the_log_of_the_swarm_is(replay: Replay, roots: list
 def test_verify_checks_all_logs_and_compares_the_managers(replay: Replay, others: list[str]) -> None:
     told = replay("verify", *others)
     assert (replay.code, told.count("whole:"), told.count("both logs are the same")) == (0, 7, 2)
+    assert "not compared" not in told
     replay("export", *others)
     assert (replay.code, replay.complaint) == (2, "replay: export takes one --log\n")
 

@@ -106,6 +106,8 @@ def test_why_follows_a_task_into_the_log_of_its_node(replay: Replay, roots: list
 
 def test_a_service_that_lacks_tasks_says_why(replay: Replay) -> None:
     assert re.search("has 2 of 3 tasks running.*insufficient resources", replay("why", "big"))
+    assert replay.json("why", "big")["facts"]["requires"].endswith("of memory")
+    assert "its node is drained" in replay.json("why", "web")["facts"]["last ended"]
     assert "That happened 2 times in this service" in replay("why")
     assert re.search("big +replicated +3/3", replay("at", BEFORE, "services"))
     assert re.search(r"big\.\d .*Pending .*no suitable node", replay("at", "now", "tasks"))
@@ -115,3 +117,8 @@ def test_the_page_has_each_task_under_its_node(replay: Replay) -> None:
     data = re.search(r'type="application/json">(.*?)</script>', replay("report", "-o", "-"))[1]
     lanes = [lane for lane in json.loads(data)["lanes"] if lane["kind"] == "task" and lane["label"].startswith("big.")]
     assert sorted(lane["group"][:10] for lane in lanes) == ["", "node host1", "node host2", "node host3"]
+
+
+def test_the_saved_views_of_services_are_those_that_the_log_yields(replay: Replay) -> None:
+    assert "note" not in replay("verify")
+    assert replay.code == 0
