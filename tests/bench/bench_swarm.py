@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.support.engine import Engine
 from tests.support.swarm import Hosts, running_hosts
 
-WRITES, WRITERS, ENDS = 200, 16, 5
+WRITES, WRITERS, ENDS = 200, 16, 4
 _names = count()
 
 

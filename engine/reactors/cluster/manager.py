@@ -92,6 +92,7 @@ class Manager:
         self._describe = describe
         self._found = found
         self._members_ever = MembersEver()
+        self._retired: tuple[int, tuple[int, ...]] = -1, ()
         self._learned: dict[PeerID, str] = {}
         self.connections = PeerConnections(self)
         self.log = ClusterLog(
@@ -264,7 +265,10 @@ class Manager:
     @property
     def retired(self) -> tuple[int, ...]:
         """The numbers of former managers."""
-        return tuple(sorted(self._members_ever.peers - {node.peer for node in self.views.nodes}))
+        nodes = self.views.nodes
+        if self._retired[0] != nodes.revision:  # every session asks after every change
+            self._retired = nodes.revision, tuple(sorted(self._members_ever.peers - {node.peer for node in nodes}))
+        return self._retired[1]
 
     def keys_for(self, peer: int) -> ManagerKeys | None:
         """Return what makes a node the manager with this number; None for 0."""
