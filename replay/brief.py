@@ -11,6 +11,8 @@ from replay import words
 from replay.swarm.words import BOOKKEEPING
 from replay.to_plain import with_short_ids
 
+_PROBES_MAX = 10
+"""Further failed health checks in a row are left out."""
 _LEDGERS = frozenset({"name", "ports", "segment", "content", "cursor", "build_cache"})
 _BOOKKEEPING = (
     c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
@@ -26,6 +28,8 @@ def is_notable(recorded: Recorded) -> bool:
             return action not in ("attach", "detach", "resize", "top")
         case c.ContainerStartRequested() | c.ContainerRemoveRequested():
             return not recorded.cause.actor.startswith("reactor:")
+        case c.ContainerHealthReported(failing_streak=streak):
+            return streak <= _PROBES_MAX
         case x.ExecCreated() | x.ExecExited():
             return True
         case TaskReported(seen=seen):

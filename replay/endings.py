@@ -28,6 +28,9 @@ CRASHES = {
     31: "a system call that is not allowed",
 }
 """Signals that the kernel sends to a program for its own errors."""
+NEAR_LIMIT = 0.9
+LIMITS = {13: "it wrote to a closed pipe or socket", 24: "its CPU time was used up", 25: "a file grew too large"}
+"""Other signals that the kernel sends."""
 MEMORY_NEWS_NS = 10 * 10**9
 """A lack of memory explains an end that follows within this time."""
 
@@ -67,10 +70,23 @@ def ending(run: Run, news: HostNews, say: Wording) -> Ending:
         return _failed_start(run, news, say)
     exited, asked = run.exited, asked_to_end(run)
     if asked is not None and (not exited.lost or isinstance(asked.event, c.ContainerRemoveRequested)):
-        return _as_asked(run, exited, asked, news, say)
+        wanted = _as_asked(run, exited, asked, news, say)
+        if not _failed_while_stopping(run, exited, asked):
+            return wanted
+        who, when = person(asked.cause.actor), say.times.at(asked.time_ns)
+        text = f"{_by_itself(run, exited, say).text} {who} had asked it to stop {when}."
+        return Ending(text=text, at=wanted.at, failure=True)
     if exited.lost:
         return _lost(run, exited, news, say)
     return _by_itself(run, exited, say)
+
+
+def _failed_while_stopping(run: Run, exited: c.ContainerExited, asked: Recorded) -> bool:
+    if not isinstance(asked.event, c.ContainerStopRequested) or exited.signal == asked.event.signal:
+        return False
+    shortage = run.last(c.ContainerOutOfMemory)
+    starved = _short_of_memory(run, exited) and (shortage is None or shortage.position > asked.position)
+    return starved or exited.signal in CRASHES
 
 
 def _as_asked(run: Run, exited: c.ContainerExited, asked: Recorded, news: HostNews, say: Wording) -> Ending:
@@ -124,19 +140,19 @@ def _lost(run: Run, exited: c.ContainerExited, news: HostNews, say: Wording) -> 
     began_before = started is not None and run.request.position < news.started_position
     if started is not None and began_before and started.rebooted:
         if not started.crashed:
-            text = f"The host was restarted{_since(started.seen_at, say)}, and {name} ended with it."
+            text = f"The host was restarted{_at(started.seen_at, say)}, and {name} ended with it."
         else:
-            text = f"The host went down{_since(started.seen_at, say)} without a shutdown, and {name} with it."
+            text = f"The host went down{_at(started.seen_at, say)} without a shutdown, and {name} with it."
         return Ending(text=text, at=started.seen_at or exited.at, failure=True, with_host=started.crashed)
     if began_before or news.supervisor_lost is not None:
         at = news.supervisor_lost.at if news.supervisor_lost is not None else exited.at
-        text = f"{name} ended {say.times.at(at)} because the engine's process that holds containers had died. {unknown}"
+        text = f"{name} ended {say.times.at(at)} because the engine's supervisor process had died. {unknown}"
         return Ending(text=text, at=at, failure=True, with_host=True)
-    text = f"{name} was found ended {say.times.at(exited.at)}: the host or the engine had gone down before. {unknown}"
+    text = f"{name} was no longer running {say.times.at(exited.at)}: the host or the engine had gone down before. {unknown}"
     return Ending(text=text, at=exited.at, failure=True)
 
 
-def _since(seen_at: int, say: Wording) -> str:
+def _at(seen_at: int, say: Wording) -> str:
     return f" {say.times.at(seen_at)}" if seen_at else ""
 
 
@@ -152,8 +168,15 @@ def _by_itself(run: Run, exited: c.ContainerExited, say: Wording) -> Ending:
         text = f"{name} failed {when}: a process inside it was killed, and its program ended with exit code 137."
     elif signal == SIGKILL and exited.signal is None:
         text = f"{name} was killed {when} (exit code 137), and not through the engine."
+    elif signal == SIGKILL and run.state.host.pid_mode.startswith("container:"):
+        text = f"{name} was killed {when} (exit code 137), with the owner of its pid namespace or by a process."
     elif signal == SIGKILL:
         text = f"A process on the host killed {name} {when} with SIGKILL, outside the engine (exit code 137)."
+    elif signal and by_child and not run.state.host.init:
+        usual = f"which usually means {signal_name(signal)} in a program that it ran"
+        text = f"{name} failed {when}: its own program ended with exit code {code}, {usual}."
+    elif signal in LIMITS:
+        text = f"{name} was ended by {signal_name(signal)} {when} (exit code {code}): {LIMITS[signal]}."
     elif signal in CRASHES:
         text = f"{name} crashed {when}: {CRASHES[signal]} ({signal_name(signal)}, exit code {code})."
     elif signal:
@@ -178,12 +201,18 @@ def _short_of_memory(run: Run, exited: c.ContainerExited) -> bool:
 
 def _out_of_memory(run: Run, exited: c.ContainerExited, say: Wording, *, killed: bool) -> str:
     limit, when, name = run.state.host.memory, say.times.at(run.ended_at), say.name
+    parent = run.state.host.cgroup_parent
+    around = f"The host{f' or the cgroup {parent}' if parent else ''} ran out of memory {when}"
+    if 0 < exited.memory_peak_bytes < NEAR_LIMIT * limit:
+        used = f"which had used {size(exited.memory_peak_bytes)} of its limit of {size(limit)}"
+        victim = name if killed else f"a process in {name}"
+        return f"{around}, and the kernel killed {victim}, {used} (exit code {exited.exit_code})."
     if limit:
         cause = f"{name} ran out of memory {when}: it used all of its limit of {size(limit)}"
         if killed:
             return f"{cause}, and the kernel killed it (exit code 137)."
     else:
-        cause = f"The host ran out of memory {when}"
+        cause = around
         if killed:
             return f"{cause}, and the kernel killed {name}, which has no limit of its own (exit code 137)."
     return f"{cause}. The kernel killed a process in {name}, and its program ended with exit code {exited.exit_code}."

@@ -19,7 +19,8 @@ from replay.endings import Wording
 from replay.host_news import Log, news_among
 from replay.local_time import LocalTime
 from replay.people import as_sentences
-from replay.refusals import refused
+from replay.reader import LogReader
+from replay.refusals import KINDS, refused
 from replay.runs import LONG_RUN_NS, Past, Run, asked_to_end, past_of
 from replay.verdicts import Verdict, earlier_restarts, verdict
 
@@ -27,7 +28,6 @@ FAILURES_MAX = 50
 """The newest failures are reported."""
 REFUSALS_MAX = 10
 """Refused clients must not push the failures of containers out of the list."""
-CONTAINERS_MAX = 200
 NAMES_MAX = 8
 _TROUBLES = c.ContainerExited | c.ContainerStartFailed | c.ContainerHealthReported | c.ContainerOutOfMemory
 
@@ -39,6 +39,20 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     time_ms: float
     since_ms: float
     text: str
+
+
+def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
+    """Yield the events from a position on that `failures` needs, which are few even on a busy host."""
+    refusing, latest = False, 0
+    for each in reader.events(after=first - 1, kinds=("daemon", *KINDS)):
+        refusing = refusing or each.kind == "refusal"
+        sequel = refusing and (each.kind == "transfer" or isinstance(each.event, c.ContainerCreated))
+        bad = isinstance(each.event, _TROUBLES) and _is_bad(each)
+        if not latest or sequel or bad or each.kind in ("daemon", "refusal"):
+            latest = each.position
+            yield each
+    if latest:
+        yield from reader.events(after=max(latest, reader.head - 1))
 
 
 def failures(
@@ -55,7 +69,9 @@ def failures(
     """By position: a loop that goes on is the failure of its last run, and also of the container as it is."""
     news = partial(news_among, log, [each for each in events if each.kind == "daemon"])
     streams = {each.stream: each.position for each in events if isinstance(each.event, _TROUBLES) and _is_bad(each)}
-    for stream in sorted(streams, key=streams.__getitem__, reverse=True)[:CONTAINERS_MAX]:
+    for stream in sorted(streams, key=streams.__getitem__, reverse=True):
+        if len(found) >= FAILURES_MAX and streams[stream] < sorted(found)[-FAILURES_MAX]:
+            break
         for past in _chapters(list(log.history(stream, upto=last)), first):
             say = Wording(past.state.name, LocalTime(past.own[-1].time_ns, yesterday=False), log_end)
             told = verdict(past, news, network_name, say)
@@ -140,10 +156,11 @@ def _of_host(events: Sequence[Recorded]) -> Iterator[Failure]:
                 text = (
                     f"The host went down{' ' * bool(seen_at)}{times.at(seen_at) if seen_at else ''} without a shutdown"
                 )
-            case daemon.DaemonStarted(crashed=True, at=at):
-                text = f"The engine had crashed or was killed; it was started again {times.at(at)}"
+            case daemon.DaemonStarted(crashed=True, at=at, seen_at=seen_at):
+                seen = f" (last sign of life {times.at(seen_at)})" if seen_at else ""
+                text = f"The engine had crashed or was killed; it was started again {times.at(at)}{seen}"
             case daemon.SupervisorLost(at=at):
-                text = f"The engine's process that holds containers died {times.at(at)}"
+                text = f"The engine's supervisor process died {times.at(at)}"
             case _:
                 continue
         time_ms = recorded.time_ns / 1e6

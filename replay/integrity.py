@@ -56,6 +56,7 @@ def add(verbs: Verbs) -> None:
         help=f"the ed25519 key, created at first use (default: {KEY} beside a running engine's log)",
     )
     about = "copy the log and its archive, also while an engine runs"
+    about += "; `ishmaeld restore` puts it back"
     copy = verbs.add("backup", about, proof=_backup, examples="backup /mnt/elsewhere/log")
     copy.add_argument("folder", type=Path, metavar="FOLDER", help="it must be empty, or not exist")
     copy.add_argument(

@@ -21,7 +21,7 @@ from engine.aggregates.values.config import Resources
 from replay.endings import size
 from replay.host_news import Log
 from replay.people import is_person, person
-from replay.runs import Past, asked_to_end, past_of
+from replay.runs import RECORDED_WITHIN_NS, Past, asked_to_end, past_of
 from replay.verdicts import Verdict
 from replay.words import exit_words
 
@@ -52,6 +52,8 @@ def recent_changes(log: Log, past: Past, about: Verdict, network_name: Names) ->
     if past.state.alive:
         later = (each for each in past.own if each.position > about.position and not _is_said(each.event, about))
         found += [change for recorded in later for change in _own(recorded, network_name)]
+    elif past.runs and past.runs[-1].end is not None and about.at < past.runs[-1].end.time_ns - RECORDED_WITHIN_NS:
+        found = [change for change in found if change.time_ns <= about.at]  # it ended while no engine ran
     chosen = sorted(found, key=lambda change: (change.weight, -change.time_ns))[:CHANGES_MAX]
     return tuple(sorted(chosen, key=lambda change: change.time_ns))
 

@@ -1,4 +1,4 @@
-"""Answers why a container is in its current state, in one to three sentences. The person or the cause comes first.
+"""Answers why a container is in its current state, in a few sentences. The person or the cause comes first.
 Pure.
 
 How a run ended is explained in endings.py.
@@ -75,12 +75,12 @@ def _restarts(past: Past, ended: Ending, say: Wording) -> str:
     restarts = past.restarts if waiting else earlier_restarts(past)
     policy = past.state.host.restart_policy
     if waiting:
-        told = f" {_folded(restarts)}" if len(restarts) > 1 else ""
+        told = f" {_restart_summary(restarts[:-1])}" if len(restarts) > 1 else ""  # the last is yet to come
         return f"{told} Its restart policy {say.now('will start it again', 'was about to start it again')}."
     if not ended.failure or not restarts:
         return ""
     gave_up = policy.name == "on-failure" and 0 < policy.maximum_retry_count <= past.state.restart_count
-    return f" {_folded(restarts)}" + (" Then its restart policy gave up." if gave_up else "")
+    return f" {_restart_summary(restarts)}" + (" Then its restart policy gave up." if gave_up else "")
 
 
 def earlier_restarts(past: Past) -> tuple[Run, ...]:
@@ -91,7 +91,7 @@ def earlier_restarts(past: Past) -> tuple[Run, ...]:
     return msgspec.structs.replace(past, runs=past.runs[:-1]).restarts
 
 
-def _folded(restarts: tuple[Run, ...]) -> str:
+def _restart_summary(restarts: tuple[Run, ...]) -> str:
     """Describe several restarts in one sentence."""
     first, last = restarts[0].restart, restarts[-1].restart
     assert first is not None, "restarts are runs that were followed by one"
@@ -119,7 +119,7 @@ def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str
     paused = run.last(c.ContainerPauseRequested)
     if state.status in (Status.PAUSED, Status.PAUSING) and paused is not None:
         text = f"{person(paused.cause.actor)} paused {name} {say.times.at(paused.time_ns)}: "
-        text += f"its processes {say.now('stand still', 'stood still')}."
+        text += f"its processes {say.now('are frozen', 'were frozen')}."
         return Verdict(text=text, at=paused.time_ns, position=paused.position)
     troubles: list[tuple[Recorded, str]] = []
     for left in disconnections(run):
@@ -140,15 +140,16 @@ def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str
         first = troubles[0][0]
         text = f"{name} {say.now('is running', 'was running')}, but {'; then '.join(told for _, told in troubles)}."
         return Verdict(text=text, at=first.time_ns, position=first.position, failure=bool(sick or shortage))
-    return _healthy(past, run, news, say)
+    return _how_started(past, run, news, say)
 
 
 def _killed(shortage: Recorded, run: Run) -> str:
-    """Describe the processes that were killed for lack of memory, of which the container survived."""
+    """Describe the processes that were killed for lack of memory, of which the container survived. Their number is not
+    known: cgroup v1 counts shortages."""
     assert isinstance(shortage.event, c.ContainerOutOfMemory)
     count, limit = shortage.event.count, run.state.host.memory
     whose = f"its limit is {size(limit)}" if limit else "it has no limit of its own"
-    return f"{'a process' if count == 1 else f'{count} processes'} in it for lack of memory ({whose})"
+    return f"{'a process' if count == 1 else 'at least one process'} in it for lack of memory ({whose})"
 
 
 def checks(run: Run) -> str:
@@ -165,7 +166,7 @@ def checks(run: Run) -> str:
     return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"
 
 
-def _healthy(past: Past, run: Run, news: News, say: Wording) -> Verdict:
+def _how_started(past: Past, run: Run, news: News, say: Wording) -> Verdict:
     """Describe how a running container was started."""
     request, name = run.request, say.name
     since = (run.last(c.ContainerStarted) or request).time_ns
@@ -184,7 +185,7 @@ def _healthy(past: Past, run: Run, news: News, say: Wording) -> Verdict:
         text = f"{ended.text} It {say.running(since, again=True)}."
     else:
         restarts = past.restarts
-        again = f" {_folded(restarts)}" if len(restarts) > 1 else ""
+        again = f" {_restart_summary(restarts)}" if len(restarts) > 1 else ""
         by = "Its restart policy" if before.restart is not None else "The engine"
         text = f"{ended.text}{again} {by} started it again, and it {say.running(since)}."
     return Verdict(

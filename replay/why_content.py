@@ -77,7 +77,8 @@ def _of_content(world: World, digest: str, told: Sequence[Recorded], same: Set[s
     """same: the content's names in events: its own digest, and the ChainIDs of a layer that is given by its DiffID."""
     users = list(_users(world, digest))
     if users:
-        return f"It is kept by {', '.join(users)}."
+        more = f" and {len(users) - USERS_MAX} more" if len(users) > USERS_MAX else ""
+        return f"It is kept by {', '.join(users[:USERS_MAX])}{more}."
     gone = next((each for each in reversed(told) if same & _discarded(each.event)), None)
     went = f"It was discarded @{gone.position}" if gone is not None else ""
     if gone is not None and isinstance(gone.event, content.ContentDiscarded):
@@ -88,7 +89,7 @@ def _of_content(world: World, digest: str, told: Sequence[Recorded], same: Set[s
     last = ends[-1]
     who = words.actor(last.cause.actor)
     label = world.label(last.stream)
-    story = f"Nothing has a use for it since @{last.position}: {label} {words.sentence(last)} ({who})."
+    story = f"It has been unused since @{last.position}: {label} {words.sentence(last)} ({who})."
     if gone is None or gone.position < last.position:
         return f"{story} The next collection discards it."
     if gone is last:

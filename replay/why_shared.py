@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
 from engine.aggregates import image, network, volume
 from engine.aggregates.container import decide as container
@@ -12,20 +13,20 @@ from engine.aggregates.values.ids import short
 from replay.host_news import Log, container_name
 from replay.local_time import LocalTime
 from replay.people import as_sentences, is_person, person
-from replay.reader import LogReader
+from replay.reader import LogReader, UnknownEvent
 from replay.recent_changes import CHANGES_MAX, Change
+from replay.swarm.objects import state_of
 from replay.why import Story
 from replay.world import familiar, living_at
 
+_STATUS = {"creating": "is being created", "ready": "exists", "removing": "is being removed"}
 MEMBERS_MAX = 8
 """A sentence names at most this many containers, and counts the others."""
 
 
 def why_network(log: Log, stream: str, times: LocalTime) -> Story:
     own = list(log.history(stream))
-    state = network.initial(own[0].key)
-    for recorded in own:
-        state = network.evolve(state, recorded.event)  # type: ignore[arg-type]  # a network's stream has its events only
+    state = state_of(log, network.DECIDER, own[0].key)
     name, failed = state.settings.name, state.status is network.NetworkStatus.FAILED
     made = _who(own, network.NetworkCreateRequested, "created it", times)
     if failed:
@@ -34,28 +35,34 @@ def why_network(log: Log, stream: str, times: LocalTime) -> Story:
         text = f"{_who(own, network.NetworkRemoveRequested, f'removed network {name}', times)}."
     else:
         members = _members(log, state.endpoints)
-        text = f"network {name} is there: {made}. {_sentence(members, 'is on it', 'are on it')}"
+        text = f"network {name} {_STATUS[state.status.value]}: {made}. {_sentence(members, 'is on it', 'are on it')}"
     subnets = ", ".join(pool.subnet for pool in state.settings.pools)
     facts = (("network", f"{short(state.network_id)}, driver {state.settings.driver}{', ' * bool(subnets)}{subnets}"),)
-    return _story(stream, name, text, failure=failed, before=_comings(log, own), facts=facts)
+    return _story(stream, name, text, failure=failed, before=_member_changes(log, own), facts=facts)
 
 
 def why_volume(log: Log, stream: str, times: LocalTime) -> Story:
     own = list(log.history(stream))
-    state = volume.initial(own[0].key)
-    for recorded in own:
-        state = volume.evolve(state, recorded.event)  # type: ignore[arg-type]  # as above
+    state = state_of(log, volume.DECIDER, own[0].key)
     if state.status is volume.VolumeStatus.ABSENT:
         text = f"{_who(own, volume.VolumeRemoveRequested, f'removed volume {state.name}', times)}."
     else:
         made = _who(own, volume.VolumeCreated, "created it", times)
         users = _members(log, state.references)
-        text = f"volume {state.name} is there: {made}. {_sentence(users, 'uses it', 'use it')}"
-    return _story(stream, state.name, text, before=_comings(log, own), facts=(("driver", state.driver or "local"),))
+        text = f"volume {state.name} {_STATUS[state.status.value]}: {made}. {_sentence(users, 'uses it', 'use it')}"
+        text += f" Its removal failed: {state.remove_error}." if state.remove_error else ""
+    return _story(
+        stream,
+        state.name,
+        text,
+        failure=bool(state.remove_error),
+        before=_member_changes(log, own),
+        facts=(("driver", state.driver or "local"),),
+    )
 
 
 def why_image(log: LogReader, stream: str, times: LocalTime) -> Story:
-    own = list(log.history(stream))
+    own = [each for each in log.history(stream) if not isinstance(each.event, UnknownEvent)]
     state = image.DECIDER.initial(own[0].key)
     names: dict[str, None] = {}
     for recorded in own:
@@ -73,7 +80,7 @@ def why_image(log: LogReader, stream: str, times: LocalTime) -> Story:
         called = f"{first} (also {', '.join(others)})" if others else first
         how = f" by {came.event.origin}" if came.event.origin else ""
         used = _sentence(users, "uses it", "use it")
-        text = f"image {called} is there: it came{how} {times.at(came.time_ns)}. {used}"
+        text = f"image {called} exists: it was added{how} {times.at(came.time_ns)}. {used}"
     else:
         text = f"{_who(own, image.ImageRemoveRequested, f'removed image {name}', times)}. {_deleted(own[-1])}"
     return _story(stream, name, text, before=(), facts=(("image", short(state.image_id.removeprefix("sha256:"))),))
@@ -81,8 +88,8 @@ def why_image(log: LogReader, stream: str, times: LocalTime) -> Story:
 
 def _deleted(last: Recorded) -> str:
     if not isinstance(last.event, image.ImageRemoved):
-        return "What only it used is being deleted."
-    return f"Deleted with it: layers: {len(last.event.layers)}, blobs: {len(last.event.blobs)}. Others use the rest."
+        return "The layers that no other image uses are being deleted."
+    return f"Deleted with it: layers: {len(last.event.layers)}, blobs: {len(last.event.blobs)}."
 
 
 def _story(
@@ -113,20 +120,20 @@ def _sentence(names: Sequence[str], one: str, several: str) -> str:
     return f"{', '.join(names[:MEMBERS_MAX])}{more} {one if len(names) == 1 else several}."
 
 
-def _comings(log: Log, own: Sequence[Recorded]) -> tuple[Change, ...]:
+def _member_changes(log: Log, own: Sequence[Recorded]) -> tuple[Change, ...]:
     """Return the latest containers that joined or left, oldest first."""
-    newest = [change for recorded in own[-CHANGES_MAX:] for change in _coming(log, recorded)]
-    return tuple(newest)
+    newest = (change for recorded in reversed(own) for change in _member_change(log, recorded))
+    return tuple(islice(newest, CHANGES_MAX))[::-1]
 
 
-def _coming(log: Log, recorded: Recorded) -> Iterator[Change]:
+def _member_change(log: Log, recorded: Recorded) -> Iterator[Change]:
     match recorded.event:
         case network.EndpointAllocated(endpoint=endpoint):
             yield Change(recorded.time_ns, f"{container_name(log, endpoint.container_id, recorded.position)} joined")
         case network.EndpointReleased(container_id=container_id):
             name = container_name(log, container_id, recorded.position)
             asked = _disconnected(log, container_id, recorded)
-            yield Change(recorded.time_ns, f"{asked} disconnected {name}" if asked else f"{name} left: it had ended")
+            yield Change(recorded.time_ns, f"{asked} disconnected {name}" if asked else f"{name} left")
         case volume.VolumeReferenced(container_id=container_id):
             yield Change(recorded.time_ns, f"{container_name(log, container_id, log.head)} was created with it")
         case volume.VolumeReleased(container_id=container_id):

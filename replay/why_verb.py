@@ -1,7 +1,7 @@
 """The commands `why` and `why-rebuilt`. They select the question that a word means, and print the answer.
 
 The sentences are written in verdicts.py for containers, why_shared.py for images, networks and volumes, why_content.py
-for layers and blobs, and rebuilt.py for builds.
+for layers and blobs, swarm/why.py for a swarm, and rebuilt.py for builds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from engine.aggregates.refusal import RequestRefused
 from replay import refusals, render
 from replay.arguments import Verbs
-from replay.failures import Failure
+from replay.failures import FAILURES_MAX, Failure, suspects
 from replay.labels import Labels
 from replay.local_time import LocalTime
 from replay.log_end import end_of
@@ -52,7 +52,7 @@ def add(verbs: Verbs) -> None:
         examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm\nwhy web.1",
         moments=True,
     )
-    help_ = "a name or an id; without one, all failures of the last 24 hours are listed, oldest first"
+    help_ = "a name or an id; without one, the failures of the last 24 hours are listed, oldest first"
     asked.add_argument("object", nargs="?", default="", metavar="OBJECT", help=help_)
     asked.add_argument("-a", "--all", action="store_true", help="also print all its events")
     asked.add_argument("--since", metavar="MOMENT", default="", help="without an object: list the failures since then")
@@ -124,6 +124,9 @@ def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tupl
     if arguments.all:
         return tuple(fact for fact in facts if fact[0] != "more")
     program = "replay " + "".join(f"--log {shlex.quote(path)} " for path in arguments.named)
+    # With the user's own word, because the object's name may belong to another one by now.
+    again = f"replay why --all {shlex.quote(arguments.object)}"
+    facts = tuple((name, again if text.startswith("replay why --all ") else text) for name, text in facts)
     return tuple((name, program + text.removeprefix("replay ") if name == "more" else text) for name, text in facts)
 
 
@@ -134,13 +137,15 @@ def _what_went_wrong(question: Question) -> int:
     for one in question.each:
         reader, where = one.reader, one.name and f"{one.name}: "
         first = one.first(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
-        events = list(reader.events(after=max(first, reader.head - LATELY_EVENTS_MAX) - 1))
+        events = list(reader.events(after=first - 1) if reader.is_of_cluster else suspects(reader, first))
         found += [replace(each, text=where + each.text) for each in failures_in(reader, one.sources, events)]
     found.sort(key=attrgetter("since_ms"))
     if question.arguments.json:
         question.print_json([plain(failure) for failure in found])
     else:
         render.failures(question.out, found, LocalTime(now), log_end, since)
+        if len(found) >= FAILURES_MAX:
+            question.out.print("These are only the newest failures. `replay report --until MOMENT` has earlier ones.")
     return 0
 
 
@@ -155,6 +160,7 @@ def _as_json(told: Story) -> dict[str, Any]:
         "failure": told.failure,
         "output": list(told.output),
         "before": [{"time": rfc3339(change.time_ns), "what": change.text} for change in told.before],
+        "lately": told.lately,
         "facts": dict(told.facts),
         "steps": asked,
     }
@@ -173,8 +179,8 @@ def _story(question: Question, world: World, word: str, times: LocalTime) -> Sto
     except NotFoundError as error:
         try:
             return why_content(question.reader, world, word)
-        except NotFoundError:
-            raise error from None
+        except NotFoundError as other:
+            raise (other if "beginning of" in str(other) else error) from None
     return _of_stream(question, stream, times)
 
 

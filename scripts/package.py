@@ -1,7 +1,7 @@
 """Installs the engine, or packs it: `python -m scripts.package install|uninstall|deb`. See docs/operating.md.
 
 Both ways lay out the same files. `PREFIX/lib/ishmael` is a virtual environment of the system's Python with the locked
-libraries, so the engine runs with the versions that were tested. packaging/lifecycle sets up the service.
+libraries, so the engine runs with the versions that were tested. deploy/lifecycle sets up the service.
 """
 
 from __future__ import annotations
@@ -118,6 +118,9 @@ def install(scratch: Path, prefix: str, destination: str) -> None:
     shutil.move(tree / HOME, new)
     subprocess.run([sys.executable, "-m", "compileall", "-q", "-d", f"{prefix}/{HOME}", new], check=True)
     if upgrade := home.exists():
+        if not destination and subprocess.call([new / "bin/python", "-I", "-m", "engine", "dry-run"]):
+            shutil.rmtree(new)
+            raise SystemExit("The installed version was not replaced.")
         home.rename(old)
     new.rename(home)
     shutil.rmtree(old, ignore_errors=True)

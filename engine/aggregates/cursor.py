@@ -9,6 +9,8 @@ import msgspec
 
 from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
 
+OF_WEBHOOK = "webhook."
+"""The beginning of names that clients can only read."""
 VALID_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
 
 

@@ -26,9 +26,10 @@ _IRREGULAR = {
     "POST build": "build.run",
     "POST grpc": "build.run",
     "POST session": "build.run",
-    # Not `inspect`: the response has the join tokens, and `*.inspect` is meant to be harmless.
+    # Not `inspect`: these responses have join tokens and passwords.
     "GET swarm": "swarm.tokens",
-    "GET distribution/json": "image.search",
+    "GET plugins": "plugin.settings",
+    "GET plugins/json": "plugin.settings",
 }
 
 

@@ -54,7 +54,7 @@ def denial(rules: Sequence[Rule], client: Client, action: str) -> str:
     return f"no rule allows {action}"
 
 
-def idle_patterns(rules: Iterable[Rule], actions: Sequence[str]) -> list[str]:
+def unmatched_patterns(rules: Iterable[Rule], actions: Sequence[str]) -> list[str]:
     """Return the patterns that match no action. A misspelled `deny` would allow what it is meant to deny."""
     patterns = (pattern for rule in rules for pattern in (*rule.allow, *rule.deny))
     return [pattern for pattern in patterns if not any(fnmatchcase(action, pattern) for action in actions)]

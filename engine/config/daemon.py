@@ -56,9 +56,10 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Webhook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """name: of its cursor. filters: as of `docker events`. secret: the key of the signature; "" for none."""
+    """name: its cursor is `webhook.NAME`. filters: as of `docker events`. secret: the key of the signature; "" for
+    none."""
 
-    name: Annotated[str, msgspec.Meta(pattern=r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}\Z")]
+    name: Annotated[str, msgspec.Meta(pattern=r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,99}\Z")]
     url: Annotated[str, msgspec.Meta(pattern=r"^https?://\S+\Z")]
     filters: Mapping[str, tuple[str, ...]] = {}
     secret: str = ""

@@ -52,6 +52,9 @@ def _parser() -> argparse.ArgumentParser:
     command.epilog = None
     engine = command._action_groups[1]
     engine.title = "options that name the engine, as it was started with"
+    for action in engine._group_actions:
+        if action.dest not in ("config_file", "host", "data-root", "exec-root"):
+            action.help = argparse.SUPPRESS
     own = command.add_argument_group("options")
     own.add_argument("--repair", action="store_true", default=False, help="make the host as the log says")
     own.add_argument("--json", action="store_true", default=False, help="one JSON array instead of sentences")

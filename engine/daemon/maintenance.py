@@ -1,4 +1,5 @@
-"""The commands around a move, an upgrade and a removal: `ishmaeld import-docker`, `dry-run` (WIN-21) and `teardown`.
+"""The commands around a move, an upgrade and a removal: `ishmaeld import-docker`, `dry-run` (WIN-21), `restore` and
+`teardown`.
 
 They take the options with which the engine is started.
 """
@@ -15,13 +16,16 @@ from engine import bootstrap
 from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.daemon import roots
 from engine.daemon.doctor import unix_socket
+from engine.daemon.restore import restore
 from engine.eventlog.salvage import salvage
 from engine.migration.importer import import_docker
 from engine.projections.events_feed import EventsFeed
 from engine.projections.views import Views
 
 ABOUT = {
+    "restore": "Replace the log by a copy from `replay backup`. Stop the engine first.",
     "import-docker": "Copy the images, volumes, networks and containers of a stopped Docker into the engine that runs "
     "at -H. Docker's files are only read.",
     "dry-run": "Read the configuration and the whole log with this version, and say what a start would do. Changes "
@@ -37,6 +41,10 @@ def run(name: str, arguments: list[str]) -> None:
     config = options.load(given)
     if name == "import-docker":
         import_docker(Path(given.root), unix_socket(config))
+    elif name == "restore":
+        config, id_map = bootstrap.remapped(config)
+        with roots.held(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
+            print("\n".join(restore(Path(given.backup), Path(config.data_root), force=given.force)))
     elif name == "teardown":
         trio.run(bootstrap.teardown, config)
     else:
@@ -53,6 +61,10 @@ def _parser(name: str) -> argparse.ArgumentParser:
     if name == "import-docker":
         command.usage += " [ROOT]"
         command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
+    elif name == "restore":
+        command.usage += " [--force] BACKUP"
+        command.add_argument("backup", metavar="BACKUP", help="its folder")
+        command.add_argument("--force", action="store_true", default=False, help="although it lacks newer containers")
     return command
 
 

@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 from quart import Response
 
 from engine.aggregates.build import BuildCancelled, BuildFailed, BuildStarted
+from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.health import HealthStatus
 from engine.api.context import ApiContext
@@ -48,6 +49,8 @@ class Metrics(Collector):
             "ishmael_log_commit_seconds", "Duration of commits", buckets=COMMIT_BUCKETS_S, registry=registry
         )
         self._events = prometheus.Counter("ishmael_log_events", "Appended events", ["name"], registry=registry)
+        for event in (event for decider in ALL_DECIDERS for event in decider.events):
+            self._events.labels(event.NAME)  # `increase` misses the event with which a series begins
         self._builds = prometheus.Counter("builder_builds_triggered", "Started builds", registry=registry)
         self._failures = prometheus.Counter("builder_builds_failed", "Failed builds", ["reason"], registry=registry)
         self._messages_before = context.views.events.produced
@@ -73,7 +76,7 @@ class Metrics(Collector):
     async def _time_request(self) -> None:
         request, began = current_request(), trio.current_time()
         kind, _, verb = request.action.partition(".")
-        if kind in self._actions and request.method != "GET":
+        if kind in self._actions and request.method != "GET" and verb not in ("wait", "attach"):
             histogram = self._actions[kind].labels("delete" if verb == "remove" else verb)
             request.at_end(lambda: histogram.observe(trio.current_time() - began))
 

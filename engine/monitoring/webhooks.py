@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from engine.aggregates.catalog import CURSOR
-from engine.aggregates.cursor import MoveCursor
+from engine.aggregates.cursor import OF_WEBHOOK, MoveCursor
 from engine.api.filters import Filters
 from engine.api.http.versions import API_VERSION_MAX
 from engine.api.shapes import events as shapes
@@ -30,14 +30,16 @@ BATCH_S = 0.5
 
 async def subscribe(context: ReactorContext, hook: Webhook) -> None:
     """Let a new webhook begin with the next message. Raises PortError."""
-    if not context.application.state(CURSOR, hook.name).exists:
-        await context.report(NAME, hook.name, MoveCursor(name=hook.name, after=context.views.events.cursor))
+    if not context.application.state(CURSOR, OF_WEBHOOK + hook.name).exists:
+        await context.report(
+            NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=context.views.events.cursor)
+        )
 
 
 async def deliver(context: ReactorContext, hook: Webhook) -> None:
     """Send messages until cancelled."""
     await subscribe(context, hook)
-    after, filters = context.application.state(CURSOR, hook.name).after, Filters(hook.filters)
+    after, filters = context.application.state(CURSOR, OF_WEBHOOK + hook.name).after, Filters(hook.filters)
     async with httpx.AsyncClient() as client:
         while True:
             messages = await context.views.events.next_messages(after)
@@ -51,5 +53,5 @@ async def deliver(context: ReactorContext, hook: Webhook) -> None:
             signature = hmac.new(hook.secret.encode(), body, "sha256").hexdigest()
             headers = {"X-Hub-Signature-256": f"sha256={signature}"} if hook.secret else {}
             await retry_until_done(partial(post, client, hook.url, body, headers), f"webhook {hook.name}")
-            await context.report_with_retry(NAME, hook.name, MoveCursor(name=hook.name, after=after))
+            await context.report_with_retry(NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=after))
             await trio.sleep(BATCH_S)

@@ -118,7 +118,7 @@ def test_a_crash_of_the_engine_is_part_of_the_story(engine: Engine) -> None:
     engine.start()
     assert "recovery: 0 containers adopted, 1 lost" in engine.log.read_text()
     told = engine.replay("why", "lasting").stdout
-    assert re.match(rf"lasting ended {WHEN} because the engine's process that holds containers had died\.", told), told
+    assert re.match(rf"lasting ended {WHEN} because the engine's supervisor process had died\.", told), told
     engine.stop()
     assert json.loads(engine.replay("log", "--json", "-n", "1").stdout)["name"] == "daemon.stopped"
     engine.start()

@@ -13,6 +13,7 @@ import re
 import signal
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -137,7 +138,7 @@ def removal_after_a_failure(engine: Engine) -> None:
     engine.cli("rm", "web")
 
 
-@told(rf"{WHO} paused web {WHEN}: its processes stand still\.")
+@told(rf"{WHO} paused web {WHEN}: its processes are frozen\.")
 def pause(engine: Engine) -> None:
     sleeper(engine)
     engine.cli("pause", "web")
@@ -334,7 +335,7 @@ def reboot_in_order(engine: Engine) -> None:
     reboot(engine)
 
 
-@told(rf"web ended {WHEN} because the engine's process that holds containers had died\. Its exit code is not known\.")
+@told(rf"web ended {WHEN} because the engine's supervisor process had died\. Its exit code is not known\.")
 def loss_of_the_supervisor(engine: Engine) -> None:
     sleeper(engine)
     engine.end_supervisor()
@@ -468,3 +469,16 @@ def test_refusals_hold_no_secrets_and_cannot_fill_the_log(engine: Engine) -> Non
     recorded = engine.replay("log", "--json", "--name", "refusal.*").stdout
     assert "xxxxx" in recorded and "open-sesame" not in recorded
     assert len(recorded.splitlines()) < 200
+
+
+def test_a_lack_of_memory_around_a_container_is_not_blamed_on_its_limit(engine: Engine) -> None:
+    parent = Path("/sys/fs/cgroup/memory/docker")
+    sleeper(engine, "-m", "1g")
+    group = parent / state(engine, "{{.Id}}")
+    if not group.exists():
+        pytest.skip("needs cgroup v1")
+    (group / "memory.limit_in_bytes").write_text("16M")  # behind the engine's back, as a full host would
+    engine.cli("exec", "web", "sh", "-c", "ulimit -t 30; exec tail /dev/zero", check=False)
+    os.kill(pid(engine), signal.SIGKILL)
+    until(engine, "exited")
+    assert re.search(r"which had used [\d.]+ MiB of its limit of 1 GiB", engine.replay("why", "web").stdout)

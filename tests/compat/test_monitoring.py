@@ -110,6 +110,7 @@ def test_webhooks_and_cursors_lose_nothing_in_an_outage_and_a_crash(engine: Engi
         engine.post("/volumes/create", {"Name": name})
     engine.wait_for(lambda: RECEIVER.asked("hook"))
     engine.request("PUT", f"/cursors/mine?after={unread()['cursor']}")
+    assert engine.request("DELETE", "/cursors/webhook.pager")[0] == 403
     engine.kill()
     RECEIVER.methods["hook"] = take
     engine.start()

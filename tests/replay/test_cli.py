@@ -292,8 +292,8 @@ def create_volume(name: str) -> volume.CreateVolume:
 def test_networks_and_volumes_are_explained(replay: Replay) -> None:
     network, volume = replay.json("why", BACKEND[:12]), replay.json("why", "data")
     assert (network["stream"], volume["stream"]) == (f"network:{BACKEND}", "volume:data")
-    assert network["verdict"].startswith("Network backend is there: user 1000 created it ")
-    assert volume["verdict"].startswith("Volume data is there: user 1000 created it ")
+    assert network["verdict"].startswith("Network backend exists: user 1000 created it ")
+    assert volume["verdict"].startswith("Volume data exists: user 1000 created it ")
 
 
 def test_a_log_that_is_not_there_is_named(replay: Replay) -> None:

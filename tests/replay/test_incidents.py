@@ -143,7 +143,7 @@ def removal_after_a_failure(it: Incident) -> None:
     it.removed()
 
 
-@told("carol (as root) paused web at 03:01:10 UTC: its processes stand still.")
+@told("carol (as root) paused web at 03:01:10 UTC: its processes are frozen.")
 def pause(it: Incident) -> None:
     it.run()
     it.pause()
@@ -207,7 +207,7 @@ def one_restart_by_policy(it: Incident) -> None:
 
 
 @told(
-    "web failed at 03:01:28 UTC: its own program ended with exit code 1. It was restarted 19 times in 18 seconds, each "
+    "web failed at 03:01:28 UTC: its own program ended with exit code 1. It was restarted 18 times in 17 seconds, each "
     "time after exit code 1. Its restart policy will start it again."
 )
 def restart_loop(it: Incident) -> None:
@@ -277,7 +277,8 @@ def worker_out_of_memory(it: Incident) -> None:
 
 
 @told(
-    "web is running, but the kernel killed 2 processes in it for lack of memory (its limit is 64 MiB) at 03:01:10 UTC."
+    "web is running, but the kernel killed at least one process in it for lack of memory "
+    "(its limit is 64 MiB) at 03:01:10 UTC."
 )
 def worker_out_of_memory_that_is_started_again(it: Incident) -> None:
     it.run(memory=64 * MIB)
@@ -370,9 +371,7 @@ def shutdown_of_the_host(it: Incident) -> None:
     it.engine_starts(boot="boot-2", seen_at=it.now)
 
 
-@told(
-    "web ended at 03:01:10 UTC because the engine's process that holds containers had died. Its exit code is not known."
-)
+@told("web ended at 03:01:10 UTC because the engine's supervisor process had died. Its exit code is not known.")
 def loss_of_the_supervisor(it: Incident) -> None:
     it.run()
     it.supervisor_dies()
@@ -383,6 +382,23 @@ def loss_of_the_supervisor(it: Incident) -> None:
 def crash_of_the_engine_alone(it: Incident) -> None:
     it.run()
     it.engine_starts()
+
+
+@told(
+    "web failed at 03:01:10 UTC: its own program ended with exit code 130, which usually means SIGINT in a program "
+    "that it ran."
+)
+def exit_code_of_a_signal(it: Incident) -> None:
+    it.run()
+    it.exit(130)
+
+
+def test_a_crash_during_a_stop_is_a_failure() -> None:
+    it = Incident()
+    it.run()
+    it.stop()
+    it.exit(139, signal=11)
+    assert it.why().failure and "segmentation fault" in it.why().verdict and "had asked it to stop" in it.why().verdict
 
 
 # -- starts that fail --------------------------------------------------------------------------------------------------

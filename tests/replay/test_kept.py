@@ -45,13 +45,13 @@ async def test_a_layer_is_kept_by_what_names_it_and_goes_with_the_last(
             assert "image alpine:1" in verdict
             assert "image alpine:2" in verdict
         assert "image alpine:1" not in why(digest(TOP))
-        assert why("alpine:1").startswith("Image alpine:1 is there: it came by pull ")
+        assert why("alpine:1").startswith("Image alpine:1 exists: it was added by pull ")
 
         await engine.ask("DELETE", "/images/alpine:2")
         await engine.until(lambda: len(list(engine.reactor_context.views.images)) == 1)
         assert "image alpine:2" not in why(digest(BASE))
         verdict = why(digest(TOP))
-        assert verdict.startswith("Nothing has a use for it since @")
+        assert verdict.startswith("It has been unused since @")
         assert "image alpine:2" in verdict
         blob = json.loads(second.manifest)["layers"][1]["digest"]
         for word in (digest(TOP), blob):

@@ -153,6 +153,8 @@ class ReportExited(ContainerCommand, frozen=True, kw_only=True):
     lost: bool = False
     ran_for_ns: int | None = None
     signal: int | None = None
+    memory_peak_bytes: int = 0
+    """Of a run with an OOM kill; 0 if unknown."""
 
 
 class ReportHealth(ContainerCommand, frozen=True, kw_only=True):

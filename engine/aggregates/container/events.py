@@ -152,6 +152,8 @@ class ContainerExited(Event, frozen=True, kw_only=True):
     oom_killed: bool = False
     lost: bool = False
     signal: int | None = None
+    memory_peak_bytes: int = 0
+    """Of a run with an OOM kill; 0 if unknown."""
 
 
 class ContainerStopped(Event, frozen=True, kw_only=True):

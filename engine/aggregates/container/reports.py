@@ -186,6 +186,7 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
         oom_killed=command.oom_killed,
         lost=command.lost,
         signal=command.signal,
+        memory_peak_bytes=command.memory_peak_bytes,
     )
     if state.status is Status.REMOVING:
         return (exited,)

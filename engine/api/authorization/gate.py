@@ -23,7 +23,7 @@ from engine.api.http.peer import Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.operations.refusals import Refusals
 from engine.api.params import cause_of
-from engine.config.authorization import Client, denial, idle_patterns
+from engine.config.authorization import Client, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.ports.plugins import AUTHORIZATION
 from engine.errors import PortError
@@ -42,8 +42,8 @@ class Gate:
         """Raises ConfigError if a rule names no action of this API, or if a plugin does not answer."""
         routes = [(method, rule.rule) for rule in app.url_map.iter_rules() for method in rule.methods or ()]
         actions = [action_of(method, route) for method, route in routes if method != "OPTIONS"]
-        if idle := idle_patterns(self._rules or (), actions):
-            raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(idle)}")
+        if unmatched := unmatched_patterns(self._rules or (), actions):
+            raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(unmatched)}")
         for name in self._plugins:
             try:
                 await self._context.ports.plugins.find(name, AUTHORIZATION, patient=True)

@@ -68,12 +68,15 @@ async def create(context: ApiContext, command: CreateVolume) -> None:
 
 
 async def find(context: ApiContext, name: str) -> VolumeState | None:
-    """Return a volume that a plugin has, and the log has not."""
+    """Return a volume that a plugin has, and the log has not. Raises PortError if a plugin does not listen."""
     if RESTRICTED_NAME.fullmatch(name) and context.views.volumes.get(name) is None:
         for plugin in await context.ports.plugins.available(VOLUME):
-            with contextlib.suppress(PortError):  # the protocol has no other way to say "not found"
+            try:
                 if (await context.ports.plugins.call(plugin, "VolumeDriver.Get", {"Name": name}, VolumeAnswer)).volume:
                     return _foreign(name, plugin)
+            except PortError as error:
+                if error.retriable:  # any error of the plugin itself may mean "not found"
+                    raise
     return None
 
 

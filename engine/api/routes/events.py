@@ -18,7 +18,7 @@ import trio
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CURSOR
-from engine.aggregates.cursor import MoveCursor, RemoveCursor
+from engine.aggregates.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
 from engine.aggregates.decider import Reason, Rejected
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
@@ -77,6 +77,8 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
     async def named_cursor(name: str) -> Response:
         request, log = current_request(), context.application
+        if name.startswith(OF_WEBHOOK) and request.method in ("PUT", "DELETE"):
+            raise Rejected(Reason.FORBIDDEN, f"the cursor {name} belongs to a webhook")
         if request.method == "DELETE":
             await log.execute(RemoveCursor(name=name), cause=cause_of(request))
             return empty(204)

@@ -48,7 +48,7 @@ class HostPlugins:
         try:
             return await self._call(plugin, method, request, answer, self._patience_s)
         except PortError as error:
-            if error.retriable and not plugin.folders:
+            if error.retriable and not plugin.managed:
                 self._known.pop(name, None)  # it may come back at another address
             raise
 
@@ -60,7 +60,7 @@ class HostPlugins:
         for folder in self._folders:
             with contextlib.suppress(OSError):
                 names.update(os.path.splitext(file)[0] for file in os.listdir(folder))
-        self._known = {name: plugin for name, plugin in self._known.items() if plugin.folders or name in names}
+        self._known = {name: plugin for name, plugin in self._known.items() if plugin.managed or name in names}
         for name in sorted(names):
             with contextlib.suppress(PortError), trio.move_on_after(_SCAN_S):
                 await self._activated(name, patient=False)

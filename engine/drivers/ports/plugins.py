@@ -52,6 +52,10 @@ class Plugin(msgspec.Struct, frozen=True, kw_only=True):
     kinds: frozenset[str] = frozenset()
     folders: tuple[tuple[str, str], ...] = ()
 
+    @property
+    def managed(self) -> bool:
+        return bool(self.folders)
+
 
 class Plugins(Protocol):
     """All methods raise PortError: NOT_FOUND for a name that no plugin has."""

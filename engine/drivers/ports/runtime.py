@@ -247,6 +247,10 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 class Meter(Protocol):
     """Measures containers without changing them."""
 
+    def memory_peak(self, container_id: str) -> int:
+        """Return the most bytes that a container has used, until its exit is forgotten; 0 if unknown."""
+        ...
+
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
         """Return the usage of each container. pids: the first processes by container id, 0 for a container without a
         network of its own. Containers that do not run are omitted. again: the caller will soon ask for the same

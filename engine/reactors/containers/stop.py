@@ -184,6 +184,7 @@ class Ends:
             lost=exited.lost,
             ran_for_ns=exited.ran_for_ns,
             signal=exited.signal,
+            memory_peak_bytes=self._context.ports.meter.memory_peak(state.container_id) if exited.oom_killed else 0,
         )
         correlation = f"exit:{state.container_id}:{exited.run}"
         given_back = transactions.release(state, self._context.views.networks.lookup)

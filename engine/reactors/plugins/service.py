@@ -7,6 +7,7 @@ and distribution.py are imported when there is a plugin.
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from engine.reactors.plugins.distribution import Emit, Remote
     from engine.reactors.plugins.process import PluginProcess
 
+logger = logging.getLogger("ishmael.plugins")
 _UNSUPPORTED = frozenset(
     {"networkdriver", "ipamdriver", "metricscollector", "csinode", "csicontroller", "secretprovider"}
 )
@@ -70,11 +72,15 @@ class PluginService:
         """Find the processes of enabled plugins. Changes nothing."""
         for state in self.all():
             if state.enabled:
-                self._new_process(state).adopt(await self._context.ports.runtime.list())
-                self._register(state)
+                inventory = await self._context.ports.runtime.list()
+                try:
+                    self._new_process(state).adopt(inventory)
+                    self._register(state)
+                except PortError as error:
+                    logger.warning("plugin %s does not run, because its settings are lost: %s", state.name, error)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep enabled plugins running. Raises ConfigError if the default log driver is neither built in nor one."""
+        """Keep enabled plugins running. Raises ConfigError if the default log driver is unknown."""
         await log_failure(self._sweep, "cannot remove the files of plugins")
         async with trio.open_nursery() as starting:
             for process in self._processes.values():
@@ -243,7 +249,8 @@ class PluginService:
             await self._sweep()
 
     def _check_unused(self, state: p.PluginState, *, force: bool) -> None:
-        """No force takes a plugin from the configuration: a client could turn its own authorization off."""
+        """An authorization plugin is in use even with force. Otherwise a client could turn its own authorization
+        off."""
         views, used = self._context.views, {*self._config.authorization_plugins}
         if not force:
             used |= {self._config.log_driver, *(volume.driver for volume in views.volumes)}
@@ -264,6 +271,8 @@ class PluginService:
     def _new_process(self, state: p.PluginState) -> PluginProcess:
         from engine.reactors.plugins.process import PluginProcess
 
+        if state.settings is not None:
+            self._context.vault.open(state.settings)  # raises PortError: a plugin must not fall back to its defaults
         process = self._processes[state.plugin_id] = PluginProcess(self._context, state, self.configured(state))
         return process
 
@@ -275,9 +284,10 @@ class PluginService:
         for name in _names(state):
             self._context.ports.plugins.register(name, None)
         try:
-            await self._processes[state.plugin_id].stop()
+            if process := self._processes.get(state.plugin_id):
+                await process.stop()
         finally:
-            del self._processes[state.plugin_id]
+            self._processes.pop(state.plugin_id, None)
 
 
 def _names(state: p.PluginState) -> tuple[str, str]:

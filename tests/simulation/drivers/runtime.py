@@ -150,6 +150,9 @@ class SimulatedRuntime:
 
         await self._ask("signal", send, may_lie=True)
 
+    def memory_peak(self, container_id: str) -> int:
+        return 0
+
     async def freeze(self, container_id: str) -> None:
         await self._turn(container_id, frozen=True)
 

@@ -57,6 +57,17 @@ class LinuxMeter:
         self._kept: dict[str, Gauge] = {}
         self._kept_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 32
 
+    def memory_peak(self, container_id: str) -> int:
+        facts, path = self._runtime.facts, self._runtime.cgroup_of(container_id)
+        root, name = (
+            (facts.unified, "peak") if facts.version == 2 else (facts.mountpoint("memory"), "max_usage_in_bytes")
+        )
+        try:
+            with open(f"{root}{path}/memory.{name}", "rb") as file:
+                return int(file.read())
+        except (OSError, ValueError):
+            return 0
+
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
         paths = {container_id: self._runtime.cgroup_of(container_id) for container_id in pids}
         return await trio.to_thread.run_sync(self._samples, pids, paths, again, limiter=self._limiter)
