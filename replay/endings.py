@@ -148,7 +148,7 @@ def _lost(run: Run, exited: c.ContainerExited, news: HostNews, say: Wording) -> 
         at = news.supervisor_lost.at if news.supervisor_lost is not None else exited.at
         text = f"{name} ended {say.times.at(at)} because the engine's supervisor process had died. {unknown}"
         return Ending(text=text, at=at, failure=True, with_host=True)
-    text = f"{name} was no longer running {say.times.at(exited.at)}: the host or the engine had gone down before. {unknown}"
+    text = f"{name} was no longer running {say.times.at(exited.at)}: the host or the engine had gone down. {unknown}"
     return Ending(text=text, at=exited.at, failure=True)
 
 

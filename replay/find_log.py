@@ -12,7 +12,9 @@ USUAL = Path("/var/lib/ishmael")
 CONFIGURATION = Path("/etc/ishmael/daemon.json")
 SOCKET = "unix:///var/run/docker.sock"
 ANSWER_S = 2.0
-LENGTH_MAX = 1 << 20
+BESIDE_DOCKER = "unix:///run/ishmael.sock"
+PATIENT_S = 30.0
+LENGTH_MAX = 16 << 20
 LOG = "events.db"
 
 
@@ -24,18 +26,36 @@ def find_log() -> Path:
     return USUAL / LOG
 
 
-def _of_engine(host: str) -> Path | None:
+def socket_of(log: Path) -> str:
+    """Return the path of the socket of the engine that writes this log; "" if none of the usual ones is."""
+    for host in (os.environ.get("DOCKER_HOST") or SOCKET, BESIDE_DOCKER):
+        root = _of_engine(host, PATIENT_S)
+        if root is not None and (root / LOG).resolve() == log.resolve():
+            return host.removeprefix("unix://")
+    return ""
+
+
+def ask(path: str, target: str, timeout_s: float) -> bytes:
+    """GET something from the engine at a socket. Raises OSError or HTTPException, also for a status of failure."""
+    connection = _UnixConnection(path, timeout_s)
+    try:
+        connection.request("GET", target)
+        response = connection.getresponse()
+        if response.status != 200:
+            raise http.client.HTTPException(f"the engine answered {response.status}")
+        return response.read(LENGTH_MAX)
+    finally:
+        connection.close()
+
+
+def _of_engine(host: str, timeout_s: float = ANSWER_S) -> Path | None:
     """Return the data root of the engine at a socket, or None if no engine answers in time."""
     if not host.startswith("unix://"):
         return None
-    connection = _UnixConnection(host.removeprefix("unix://"))
     try:
-        connection.request("GET", "/info")
-        return _root(json.loads(connection.getresponse().read(LENGTH_MAX)), "DockerRootDir")
+        return _root(json.loads(ask(host.removeprefix("unix://"), "/info", timeout_s)), "DockerRootDir")
     except (OSError, ValueError, RecursionError, http.client.HTTPException):
         return None
-    finally:
-        connection.close()
 
 
 def _configured() -> Path | None:
@@ -59,8 +79,8 @@ def _is_there(path: Path) -> bool:
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=ANSWER_S)
+    def __init__(self, path: str, timeout_s: float) -> None:
+        super().__init__("localhost", timeout=timeout_s)
         self._path = path
 
     def connect(self) -> None:

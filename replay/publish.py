@@ -6,7 +6,9 @@ import argparse
 import contextlib
 import json
 import platform
+import secrets
 import sys
+import threading
 from collections.abc import Iterator
 from datetime import datetime
 from importlib.resources import files
@@ -17,6 +19,7 @@ from msgspec.structs import replace
 
 from replay import render
 from replay.arguments import Verbs
+from replay.find_log import socket_of
 from replay.question import Question
 from replay.report.gallery import Gallery
 from replay.report.page import page
@@ -33,8 +36,8 @@ def add(verbs: Verbs) -> None:
     examples = "report\nreport --since 'last night' -o night.html"
     report = verbs.add("report", about, question=_report, examples=examples, moments=True)
     report.add_argument("-o", "--output", metavar="FILE", default="", help="the file to write; - is standard output")
-    serve = verbs.add("serve", "the same page, updated as the log grows", question=_serve)
-    serve.add_argument("--host", default=HOST, help=f"address to listen on ({HOST}); there is no authentication")
+    serve = verbs.add("serve", "the same page, updated as the log grows, with what runs now", question=_serve)
+    serve.add_argument("--host", default=HOST, help=f"address to listen on ({HOST}); the printed URL is the password")
     serve.add_argument("--port", type=int, default=PORT, help=f"port to listen on ({PORT}); 0 chooses one")
     serve.add_argument("--browse", action="store_true", help="open a browser")
     for verb in (report, serve):
@@ -94,11 +97,20 @@ def _report(question: Question) -> int:
 def _serve(question: Question) -> int:
     import webbrowser  # here, because it loads a web server that other commands do not need
 
+    from replay.report.present import Present
     from replay.report.serve import LivePage, server
 
     arguments = question.arguments
-    with server(LivePage(question.sources, arguments.events), arguments.host, arguments.port) as listening:
-        address = f"http://{arguments.host}:{listening.server_address[1]}/"
+    socket = socket_of(question.reader.path)
+    present = Present(socket) if socket else None
+    if present is not None:
+        present.look()
+        threading.Thread(target=present.keep, daemon=True).start()
+    # Every user of the host can connect, and the output of containers is not theirs to read.
+    secret = secrets.token_urlsafe(16) if present or arguments.host not in (HOST, "localhost") else ""
+    live = LivePage(question.sources, arguments.events)
+    with server(live, arguments.host, arguments.port, present, secret) as listening:
+        address = f"http://{arguments.host}:{listening.server_address[1]}/{secret}{'/' * bool(secret)}"
         sys.stdout.write(f"{address}\n")
         sys.stdout.flush()
         if arguments.browse:

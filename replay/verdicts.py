@@ -134,7 +134,7 @@ def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str
         troubles.append((sick, f"it {has} been unhealthy since {say.times.since(sick.time_ns)}: {checks(run)}"))
     shortage = run.last(c.ContainerOutOfMemory)
     if shortage is not None:
-        troubles.append((shortage, f"the kernel killed {_killed(shortage, run)} {say.times.at(shortage.time_ns)}"))
+        troubles.append((shortage, f"the kernel killed {_killed(run)} {say.times.at(shortage.time_ns)}"))
     if troubles:
         troubles.sort(key=lambda each: each[0].position)
         first = troubles[0][0]
@@ -143,13 +143,12 @@ def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str
     return _how_started(past, run, news, say)
 
 
-def _killed(shortage: Recorded, run: Run) -> str:
+def _killed(run: Run) -> str:
     """Describe the processes that were killed for lack of memory, of which the container survived. Their number is not
     known: cgroup v1 counts shortages."""
-    assert isinstance(shortage.event, c.ContainerOutOfMemory)
-    count, limit = shortage.event.count, run.state.host.memory
+    limit = run.state.host.memory
     whose = f"its limit is {size(limit)}" if limit else "it has no limit of its own"
-    return f"{'a process' if count == 1 else 'at least one process'} in it for lack of memory ({whose})"
+    return f"a process in it for lack of memory ({whose})"
 
 
 def checks(run: Run) -> str:

@@ -11,7 +11,7 @@
 _shtab_replay_commands() {
   local _commands=(
     at:'Docker'"'"'s output at an earlier moment.'
-    backup:'Copy the log and its archive, also while an engine runs.'
+    backup:'Copy the log and its archive, also while an engine runs; `ishmaeld restore` puts it back.'
     bisect:'The first event after which a condition was true: gone, FIELD, FIELD=VALUE, FIELD!=VALUE, FIELD~REGEX.'
     blame:'The event behind the value of each field of an object.'
     completion:'Print the completion script for a shell.'
@@ -21,7 +21,7 @@ _shtab_replay_commands() {
     head:'Print the signed seal of the latest commit, to be kept elsewhere.'
     log:'What happened, one event per line.'
     report:'An HTML page with all failures and events, and the state at any moment.'
-    serve:'The same page, updated as the log grows.'
+    serve:'The same page, updated as the log grows, with what runs now.'
     show:'An object and its events.'
     stats:'Number and size of events.'
     verify:'Check the log'"'"'s hashes.'
@@ -181,7 +181,7 @@ _shtab_replay_serve_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
-  "--host[address to listen on (127.0.0.1)\; there is no authentication]:host:"
+  "--host[address to listen on (127.0.0.1)\; the printed URL is the password]:host:"
   "--port[port to listen on (8421)\; 0 chooses one]:port:"
   "--browse[open a browser]"
   "--events[the number of events on the page (20000)\; 0 is all]:N:"
@@ -228,7 +228,7 @@ _shtab_replay_why_options=(
   "--json[answer in JSON]"
   {-a,--all}"[also print all its events]"
   "--since[without an object\: list the failures since then]:MOMENT:"
-  ":a name or an id\; without one, all failures of the last 24 hours are listed, oldest first:_replay_objects"
+  ":a name or an id\; without one, the failures of the last 24 hours are listed, oldest first:_replay_objects"
 )
 
 # guard to ensure default positional specs are added only once per session

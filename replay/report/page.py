@@ -12,6 +12,8 @@ import msgspec
 from engine.printable import shown_in_json
 from replay.report.model import Picture
 
+SCRIPTS = ("page.chart.js", "page.js", "page.present.js")
+
 
 def data(picture: Picture) -> str:
     """Return the data as JSON. Characters that are not printable are escaped, so that a name cannot reverse a line."""
@@ -24,7 +26,7 @@ def page(picture: Picture) -> str:
     html = parts.joinpath("page.html").read_text("utf-8")
     for mark, text in (
         ("/*CSS*/", parts.joinpath("page.css").read_text("utf-8")),
-        ("/*JS*/", "".join(parts.joinpath(name).read_text("utf-8") for name in ("page.chart.js", "page.js"))),
+        ("/*JS*/", "".join(parts.joinpath(name).read_text("utf-8") for name in SCRIPTS)),
         # JSON in which every `<` is escaped cannot contain `</script>` and `<!--`.
         ("/*DATA*/", data(picture).replace("<", "\\u003c")),
     ):

@@ -7,10 +7,13 @@ may be restarted.
 from __future__ import annotations
 
 import contextlib
+import hmac
 import threading
 from collections.abc import Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
+
+import msgspec
 
 from engine.eventlog.codec import LogError
 from replay.logs import Source, full_codec
@@ -18,6 +21,9 @@ from replay.reader import LogReader
 from replay.report.gallery import Gallery
 from replay.report.model import Picture
 from replay.report.page import data, page
+from replay.report.present import UNANSWERED, Present
+
+CLIENT_S = 30.0
 
 
 class LivePage:
@@ -46,27 +52,40 @@ class LivePage:
             return self._gallery.picture(after=after, events_max=events_max)
 
 
-def server(live: LivePage, host: str, port: int) -> ThreadingHTTPServer:
-    """Return a server that is bound but not yet serving. It refuses requests for other host names, which a page from
-    elsewhere could make a browser send."""
+def server(
+    live: LivePage, host: str, port: int, present: Present | None = None, secret: str = ""
+) -> ThreadingHTTPServer:
+    """Return a server that is bound but not yet serving. secret: the first part of every path. Without one, the server
+    refuses other host names, which a page from elsewhere could make a browser send."""
+    prefix = f"/{secret}" if secret else ""
 
     class Handler(BaseHTTPRequestHandler):
+        timeout = CLIENT_S
+
         def do_GET(self) -> None:
             target = urlsplit(self.path)
             name = self.headers.get("Host", "").rsplit(":", 1)[0]
-            if name not in (host, "localhost", "127.0.0.1", "[::1]"):
+            knows = hmac.compare_digest(target.path[: len(prefix)].encode(), prefix.encode())
+            if not (knows if secret else name in ("localhost", "127.0.0.1")):
                 self.send_error(403)
                 return
             after = parse_qs(target.query).get("after", ["0"])[0]
             try:
-                match target.path:
+                match target.path.removeprefix(prefix):
                     case "/":
                         self._answer("text/html; charset=utf-8", live.page())
                     case "/data":
                         self._answer("application/json", live.data(int(after) if after.isdecimal() else 0))
+                    case "/present" if present is None:
+                        self.send_error(204)
+                    case "/present" if present is not None:
+                        self._answer("application/json", msgspec.json.encode(present.running))
+                    case "/output" if present is not None:
+                        lines = present.output(parse_qs(target.query).get("id", [""])[0])
+                        self._answer("application/json", msgspec.json.encode(lines))
                     case _:
                         self.send_error(404)
-            except LogError as error:
+            except (LogError, *UNANSWERED) as error:
                 self.send_error(503, explain=str(error))
 
         def _answer(self, content_type: str, body: bytes) -> None:

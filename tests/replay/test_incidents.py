@@ -276,10 +276,7 @@ def worker_out_of_memory(it: Incident) -> None:
     it.exit(1, oom=True)
 
 
-@told(
-    "web is running, but the kernel killed at least one process in it for lack of memory "
-    "(its limit is 64 MiB) at 03:01:10 UTC."
-)
+@told("web is running, but the kernel killed a process in it for lack of memory (its limit is 64 MiB) at 03:01:10 UTC.")
 def worker_out_of_memory_that_is_started_again(it: Incident) -> None:
     it.run(memory=64 * MIB)
     it.short_of_memory(2)
