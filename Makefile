@@ -38,10 +38,12 @@ races: setup tools
 	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/compat/test_answers.py
 
 # A hostile process inspects every process that enters its container: 10,000 execs in each of the two ways and 1,000 with
-# runc, with health probes, copies and starts in between. The suite tries 40.
+# runc, with health probes, copies and starts in between; then about 1,000 of all these in the guest.
+# The suite tries 40.
 HUNT ?= 10000
 hunt: setup tools
 	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/compat/test_hostile_watchers.py -s -k enters
+	ISHMAEL_WATCHED=300 ENGINE_VM=$(ENGINE_VM) scripts/guest.sh "tests/compat/test_hostile_watchers.py -s -k list-native"
 
 # Whole engines in one process, by seed, on a simulated machine with faults. One takes a quarter of a second. Failed
 # seeds are printed, and `python -m tests.simulation SEED` repeats one.
@@ -87,7 +89,7 @@ crash-matrix: setup tools
 # such a virtual machine, as root, with the current folder at the same path. It is not part of this project. To run
 # some of them: make guest GUEST_TESTS="tests/compat/test_macvlan.py tests/compat/test_quota.py".
 ENGINE_VM ?= engine-vm
-GUEST_TESTS := tests/compat/test_systemd_scopes.py tests/compat/test_resources.py \
+GUEST_TESTS := tests/compat/test_two_ways.py tests/compat/test_systemd_scopes.py tests/compat/test_resources.py \
   tests/contracts/test_runtime_lifecycle.py tests/compat/test_security_options.py::test_apparmor_confines \
   tests/compat/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
   tests/compat/test_macvlan.py tests/compat/test_quota.py tests/contracts/test_network_overlays.py \

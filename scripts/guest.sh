@@ -28,11 +28,11 @@ for test in "$@"; do
   (cd "$pack" && "$vm" run --timeout "${GUEST_TIMEOUT_S:-3600}" -- sh -ec "
     mkdir -p $project
     tar -xf project.tar -C $project
-    export PATH=\$PWD:\$PATH ISHMAEL_PATIENCE=5
+    export PATH=\$PWD:\$PATH ISHMAEL_PATIENCE=5 ISHMAEL_WATCHED=${ISHMAEL_WATCHED:-40}
     cd $project
     .venv/bin/python -c 'import pytest' 2>/dev/null || for name in python python3 $python; do
       ln -sf \"\$(command -v $python)\" .venv/bin/\$name
     done
-    .venv/bin/python -m pytest --timeout 900 -p no:cacheprovider $test") || status=1
+    .venv/bin/python -m pytest --timeout ${GUEST_TIMEOUT_S:-3600} -p no:cacheprovider $test") || status=1
 done
 exit $status

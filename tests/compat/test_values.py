@@ -72,5 +72,6 @@ def test_images_that_no_container_can_be_made_of(engine: Engine) -> None:
 
 
 def test_a_path_is_no_url_to_import_from(engine: Engine) -> None:
+    assert engine.request("POST", "/images/create?fromSrc=%2Fdata%2Ffile.tar")[0] == 400
     status, body = engine.request("POST", "/images/create?fromSrc=%252Fdata%252Ffile.tar&repo=bad")
     assert (status, "invalid URL escape" in str(body)) == (400, True)

@@ -28,7 +28,7 @@ async def download(
     if target.scheme not in ("http", "https"):
         raise PortError("download", f'Get "{url}": unsupported protocol scheme "{target.scheme}"')
     if not target.host:
-        raise PortError("download", f'Get "{url}": http: no Host in request URL')
+        raise PortError("download", f'Get "{url}": http: no Host in request URL', fault=Fault.INVALID)
     try:
         async with transport.stream(request.method, url, headers=headers or {}, content=request.body) as response:
             if response.status_code >= 400:
