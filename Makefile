@@ -38,12 +38,12 @@ races: setup tools
 	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/compat/test_answers.py
 
 # A hostile process inspects every process that enters its container: 10,000 execs in each of the two ways and 1,000 with
-# runc, with health probes, copies and starts in between; then about 1,000 of all these in the guest.
+# runc, with health probes, copies and starts in between; then 1,000 in the guest.
 # The suite tries 40.
 HUNT ?= 10000
 hunt: setup tools
 	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/compat/test_hostile_watchers.py -s -k enters
-	ISHMAEL_WATCHED=300 ENGINE_VM=$(ENGINE_VM) scripts/guest.sh "tests/compat/test_hostile_watchers.py -s -k list-native"
+	ISHMAEL_WATCHED=1000 ENGINE_VM=$(ENGINE_VM) scripts/guest.sh "tests/compat/test_hostile_watchers.py -s -k list-native"
 
 # Whole engines in one process, by seed, on a simulated machine with faults. One takes a quarter of a second. Failed
 # seeds are printed, and `python -m tests.simulation SEED` repeats one.

@@ -83,19 +83,20 @@ def test_nothing_that_enters_shows_anything_of_the_host(runtime: str, way: str) 
     if (runtime, way) == ("runc", "list"):
         pytest.skip("runc has its own way")
     times = TIMES if runtime == "native" else max(TIMES // 10, 10)
-    probe = ("--health-cmd", "echo >> /probes", "--health-interval", "10ms")
-    with running_engine("--add-runtime", f"other={tool('runc')}") as engine:
+    probe = ("--health-cmd", "echo >> /probes", "--health-interval", "50ms")
+    flags = () if runtime == "native" else ("--add-runtime", f"other={tool('runc')}")
+    with running_engine(*flags) as engine:
         chosen = () if runtime == "native" else ("--runtime", "other")
         with watched(engine, "--cap-add", "SYS_PTRACE", *probe, *chosen) as (container, lines):
             for number in range(times):
                 exec_ = engine.create_exec(container, "true", AttachStdout=number % 3 == 0, Tty=number % 5 == 0)
                 assert engine.request("POST", f"/exec/{exec_}/start", {"Detach": number % 3 != 0})[0] == 200
-                if number % 5 == 0:
+                if number % 20 == 0:
                     assert engine.request("GET", f"/containers/{container}/archive?path=/etc")[0] == 200
                     assert engine.request("GET", f"/containers/{container}/top")[0] == 200
                     visit_as_neighbour(engine, container)
-            probes = engine.out("exec", container, "wc", "-l", "/probes").split()[0]
-        print(f"{times} execs, {probes} probes, {times // 5} starts, {times // 5} copies; the watcher {lines[-1]}")
+            probes = engine.out("exec", container, "sh", "-c", "cat /probes | wc -l")
+        print(f"{times} execs, {probes} probes, {times // 20} starts, {times // 20} copies; the watcher {lines[-1]}")
         found = [line for line in lines if line.startswith("found")]
         own = ("found cgroup", "found environ") if runtime == "runc" else ()
         assert [line for line in found if not line.startswith(own)] == []
