@@ -11,6 +11,7 @@ import ctypes
 import errno
 import fcntl
 import os
+import signal
 import struct
 
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC = 1, 2, 4, 8
@@ -50,6 +51,7 @@ PR_CAP_AMBIENT_RAISE, PR_CAP_AMBIENT_CLEAR_ALL = 2, 4
 SECCOMP_SET_MODE_FILTER = 1
 
 IN_MODIFY = 2
+OPEN_RETRIES = 32
 
 PROC_MAGIC, DEVPTS_MAGIC = 0x9FA0, 0x1CD1
 """Types of file systems, as returned by statfs(2)."""
@@ -176,14 +178,23 @@ def close_all_but(kept: set[int]) -> None:
 
 def open_in_root(root_fd: int, path: bytes, flags: int, *, resolve: int = 0) -> int:
     """Open `path` as if `root_fd` were the root directory: neither `..` nor a symbolic link leaves it."""
-    how = struct.pack("3Q", flags | os.O_CLOEXEC, 0, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS | resolve)
-    return _call("openat2", root_fd, path, how, len(how))
+    return _openat2(root_fd, path, flags, RESOLVE_IN_ROOT | resolve)
 
 
 def open_beneath(base_fd: int, path: bytes) -> int:
     """Return an O_PATH descriptor of `path` below `base_fd`. A path that leaves it is refused with EXDEV."""
-    how = struct.pack("3Q", os.O_PATH | os.O_CLOEXEC, 0, RESOLVE_BENEATH | RESOLVE_NO_MAGICLINKS)
-    return _call("openat2", base_fd, path, how, len(how))
+    return _openat2(base_fd, path, os.O_PATH, RESOLVE_BENEATH)
+
+
+def _openat2(directory: int, path: bytes, flags: int, resolve: int) -> int:
+    """The kernel answers EAGAIN if it meets `..` while anything on the host is renamed or mounted."""
+    how = struct.pack("3Q", flags | os.O_CLOEXEC, 0, resolve | RESOLVE_NO_MAGICLINKS)
+    for _ in range(0 if resolve & RESOLVE_CACHED else OPEN_RETRIES):
+        try:
+            return _call("openat2", directory, path, how, len(how))
+        except BlockingIOError:
+            continue
+    return _call("openat2", directory, path, how, len(how))
 
 
 def filesystem_type(fd: int) -> int:
@@ -317,4 +328,9 @@ def keep_memory(size: int) -> None:
 
 
 def bpf(command: int, attributes: bytes) -> int:
-    return _call("bpf", command, attributes, len(attributes))
+    """Signals wait meanwhile, because the verifier gives up with EAGAIN if one is pending."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, range(1, 32))
+    try:
+        return _call("bpf", command, attributes, len(attributes))
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
