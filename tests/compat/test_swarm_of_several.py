@@ -89,8 +89,7 @@ def test_the_swarm_goes_on_without_its_leader(managers: Hosts) -> None:
     old.wait_for(lambda: len(nodes(old)) == 3)
     assert secrets(old) == ["after", "before"]
     old.wait_for(lambda: managers.leader(old) in others)
-    led = old.replay("--log", str(old.data_root / "cluster"), "log", "--name", "cluster.led").stdout
-    assert node_id(new) in led.splitlines()[-1]
+    old.wait_for(lambda: node_id(new) in old.replay("log", "--json", "-n", "1", "--name", "cluster.led").stdout)
 
 
 def test_a_leader_that_stops_hands_over(managers: Hosts) -> None:
