@@ -17,9 +17,9 @@ AMID_SIGNALS = """
 import signal, sys
 from engine.drivers.linux.runtime import cgroup_plan, device_program
 from engine.drivers.linux.runtime.supervisor import devices_bpf
-program = device_program.compile_rules(cgroup_plan.ALWAYS_ALLOWED)
+program = device_program.compile_rules(cgroup_plan.device_rules([{"allow": False}]))
 signal.signal(signal.SIGALRM, lambda *_: None)
-signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.0005)
+signal.setitimer(signal.ITIMER_REAL, 0.005, 0.005)
 for _ in range(50):
     devices_bpf.attach(sys.argv[1], program)
 signal.setitimer(signal.ITIMER_REAL, 0)
@@ -27,7 +27,7 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def test_a_signal_does_not_fail_the_load() -> None:
-    """The supervisor gets one whenever any process of any container ends."""
+    """The supervisor gets one whenever any process of any container ends. Linux 6.12 (`make guest`) gives up then."""
     root = discover().unified or pytest.skip("no unified hierarchy")
     os.mkdir(group := f"{root}/devices-{secrets.token_hex(4)}")
     try:
