@@ -9,7 +9,6 @@ import gc
 import logging
 import sys
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
@@ -51,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         logger.info(note)
     try:
         with pidfile(config.pidfile):
-            return start(config, partial(options.load, given))
+            return start(config, options.rereader(given))
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return 1

@@ -318,7 +318,10 @@ def parser() -> argparse.ArgumentParser:
 
 def load(arguments: argparse.Namespace) -> DaemonConfig:
     """Merge flags and file. The file at the default path may be missing. Raises ConfigError."""
-    text = _file(arguments)
+    return _merged(arguments, _file(arguments))
+
+
+def _merged(arguments: argparse.Namespace, text: str) -> DaemonConfig:
     try:
         return merge(_flags(arguments), text)
     except ConfigError as error:
@@ -330,6 +333,23 @@ def load(arguments: argparse.Namespace) -> DaemonConfig:
 
 def _flags(arguments: argparse.Namespace) -> dict[str, object]:
     return {name: value for name, value in vars(arguments).items() if name in _BY_FLAG}
+
+
+def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:
+    """Return the function that reads the configuration again. It raises ConfigError for a file that has become empty or
+    is gone: that is usually an unfinished write, and it would remove all rules of authorization."""
+    had_text = bool(_file(arguments).strip())
+
+    def reread() -> DaemonConfig:
+        nonlocal had_text
+        text = _file(arguments)
+        has_text = bool(text.strip())
+        if had_text and not has_text:
+            raise ConfigError(f"{arguments.config_file} is empty or missing; to remove all settings, write {{}} to it")
+        had_text = has_text
+        return _merged(arguments, text)
+
+    return reread
 
 
 def _file(arguments: argparse.Namespace) -> str:

@@ -326,3 +326,8 @@ def test_bytes_that_are_no_text_are_read_as_by_go() -> None:
 def test_bad_base64_within_credentials_is_refused() -> None:
     with pytest.raises(Rejected, match="invalid X-Registry-Auth header"):
         decode_credentials(base64.urlsafe_b64encode(b'{"auth": "\xc3\xbc"}').decode())
+
+
+def test_keys_are_those_that_a_plugin_in_go_reads() -> None:
+    config = decode_json('{"Uſer": "1000", "Hoﬆname": "x"}'.encode(), ContainerConfig)
+    assert (config.user, config.hostname) == ("1000", "")

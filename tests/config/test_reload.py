@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import logging
+from pathlib import Path
 
-from engine.config.daemon import DaemonConfig, RuntimeConfig
+import pytest
+
+from engine.config import options
+from engine.config.daemon import ConfigError, DaemonConfig, RuntimeConfig
 from engine.config.reload import RELOADABLE, attributes, left_alone, log_level, reloaded
 
 
@@ -29,3 +33,14 @@ def test_debug_is_louder_than_any_level() -> None:
     """SYS-04."""
     assert log_level(DaemonConfig(log_level="warn")) == logging.WARNING
     assert log_level(DaemonConfig(log_level="warn", debug=True)) == logging.DEBUG
+
+
+def test_a_file_that_has_become_empty_removes_no_rules(tmp_path: Path) -> None:
+    file = tmp_path / "daemon.json"
+    file.write_text('{"authorization-rules": []}')
+    reread = options.rereader(options.parser().parse_args(["--config-file", str(file)]))
+    file.write_text("")
+    with pytest.raises(ConfigError, match="is empty or missing"):
+        reread()
+    file.write_text("{}")
+    assert reread().authorization_rules is None

@@ -33,7 +33,7 @@ def _fold_struct(value: dict[str, Any], wanted: type[msgspec.Struct]) -> dict[st
     fields = _fields(wanted)
     folded: dict[str, Any] = {}
     for key, inner in value.items():
-        field = fields.get(key) or fields.get(key.lower())
+        field = fields.get(key) or fields.get(key.lower().replace("ſ", "s"))  # Go also folds the long s
         if field is None or inner is None:
             continue
         name, kind = field

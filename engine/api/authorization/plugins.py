@@ -62,6 +62,7 @@ async def ask(port: Plugins, names: Sequence[str], method: str, question: Questi
 async def question_of(request: EngineRequest) -> Question:
     """Describe a request, without credentials. Raises Rejected for a body that a plugin could not judge."""
     peer, version = request.peer, request.state["version"]
+    version = ".".join(part.lstrip("0") for part in version.split("."))
     path = quote(f"/v{version}" * bool(version) + (request.path.rstrip("/") or "/"), safe="/:@")
     query = urlencode(list(request.args.items(multi=True)))
     has_json = is_json(request.headers.get("Content-Type", "")) and request.action != "system.login"
