@@ -135,3 +135,22 @@ def tunneled(vni: int, mac: str, source: str, target: str) -> bytes:
     checksum = -int.from_bytes(head + addresses) % 0xFFFF
     ethernet = bytes.fromhex(f"08000000{vni:06x}00{mac.replace(':', '')}0242000000090800")
     return ethernet + head + checksum.to_bytes(2) + addresses + bytes.fromhex("0035003500080000")
+
+
+async def test_a_node_without_a_key_sends_nothing_of_an_encrypted_network() -> None:
+    async with two_hosts() as (world, near, far):
+        problems = await world.networking.overlays().apply(near.path_to(far, True))
+        assert problems == {NETWORK.network_id: "cannot encrypt the network: the kernel of this node has no WireGuard"}
+        with udp() as client, pytest.raises(PermissionError):
+            client.sendto(tunneled(4097, far.endpoint.mac_address, "10.0.1.1", "10.0.1.2"), (OUTSIDE_ADDRESS, 4789))
+
+
+async def test_the_bridge_forgets_an_address_that_has_left_another_node() -> None:
+    """Its next owner may be a server on this node, which sends nothing before it is asked."""
+    async with two_hosts() as (world, near, far):
+        path = near.path_to(far, False)
+        assert await near.overlays.apply(path) == await far.overlays.apply(far.path_to(near, False)) == {}
+        await world.serve_tcp(far.fd, 80)
+        await world.ask_tcp(near.fd, "10.0.1.2", 80, within_s=30)
+        assert await near.overlays.apply(replace(path, tunnels=(replace(path.tunnels[0], remotes={}),))) == {}
+        assert far.endpoint.mac_address not in subprocess.check_output(["bridge", "fdb"], text=True)

@@ -8,6 +8,7 @@ exactly the tasks that were asked for, and removing the stack must leave nothing
 from __future__ import annotations
 
 import contextlib
+import os
 import subprocess
 import time
 from collections.abc import Callable
@@ -31,7 +32,8 @@ NGINX = """daemon off; pid /tmp/pid; events {} http { access_log off; resolver 1
   location /cgi-bin/ { set $api api; proxy_pass http://$api; } } }"""
 ORDER = r"""#!/bin/sh
 printf 'Content-Type: text/plain\r\n\r\n%s' $(redis-cli -h queue sadd orders $QUERY_STRING)"""
-REQUESTS = 10_000
+REQUESTS = int(os.environ.get("ISHMAEL_REQUESTS", 10_000))
+"""Updates are repeated until they have seen this many."""
 
 
 def load_image(hosts: Hosts) -> None:

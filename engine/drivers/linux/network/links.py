@@ -115,10 +115,12 @@ def new_sublink(name: str, parent: int, kind: str, data: Attributes, netns_fd: i
     return _message(attributes, flags=_NEW)
 
 
-def set_bridge_port(name: str, *, isolated: bool, hairpin: bool | None = None) -> bytes:
+def set_bridge_port(name: str, *, isolated: bool, hairpin: bool | None = None, learns: bool = True) -> bytes:
     """hairpin: frames may leave through the port on which they arrived; None does not change it. isolated: frames do
     not reach other isolated ports of the bridge."""
     port: Attributes = [("IFLA_BRPORT_ISOLATED", isolated)]
+    if not learns:
+        port.append(("IFLA_BRPORT_LEARNING", 0))
     if hairpin is not None:
         port.append(("IFLA_BRPORT_MODE", hairpin))
     info = {"attrs": [("IFLA_INFO_SLAVE_KIND", "bridge"), ("IFLA_INFO_SLAVE_DATA", {"attrs": port})]}

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, rtnl
 from pyroute2.netlink.rtnl.fibmsg import FR_ACT_TO_TBL, fibmsg
-from pyroute2.netlink.rtnl.ndmsg import NTF_SELF, NUD_PERMANENT, ndmsg
+from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NTF_SELF, NUD_NOARP, NUD_PERMANENT, ndmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from engine.drivers.linux.network import links, netlink
@@ -70,6 +70,9 @@ class VxlanLink:
             )
         index = links.index_of(route, self._name)
         netlink.transact(route, [links.set_link(index, mtu=settings.mtu, master=master, up=True)])
+        if master:
+            # A learned address would stay on this port for minutes after it has passed to a container of this node.
+            netlink.transact(route, [links.set_bridge_port(self._name, isolated=False, learns=False)])
         self.index, self._neighbours = index, {}
         return True
 
@@ -83,15 +86,19 @@ class VxlanLink:
                 self._entry(kind, socket.AF_INET6 if ":" in inner else socket.AF_INET, inner, mac)
                 for inner, mac, _ in changes
             ]
+            requests += [self._entry(kind, socket.AF_BRIDGE, "", mac) for _, mac, _ in changes if self.settings.bridge]
             for start in range(0, len(requests), _REQUESTS_AT_ONCE):
                 transact_unless(self._route, requests[start : start + _REQUESTS_AT_ONCE], errno.ENOENT)
         self._neighbours = wanted
 
     def _entry(self, kind: int, family: int, address: str, mac: str) -> bytes:
+        """Without an address: the static entry that leads the bridge to this device."""
         message = ndmsg()
         message["family"], message["ifindex"], message["state"] = family, self.index, NUD_PERMANENT
         message["flags"] = NTF_SELF if family == socket.AF_BRIDGE else 0
         message["attrs"] = [("NDA_DST", address), ("NDA_LLADDR", mac)]
+        if not address:
+            message["state"], message["flags"], message["attrs"] = NUD_NOARP, NTF_MASTER, [("NDA_LLADDR", mac)]
         return netlink.encoded(message, kind, NLM_F_CREATE | NLM_F_REPLACE if kind == rtnl.RTM_NEWNEIGH else 0)
 
 
