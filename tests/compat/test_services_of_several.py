@@ -73,10 +73,12 @@ def test_a_stack_finds_its_services_by_name_on_all_nodes(hosts: Hosts, tmp_path:
     name = next(container(task) for task in running(hosts[1], "app_front", 4) if task["NodeID"] == node_id(worker))
     assert len({task["NodeID"] for task in webs}) == 4
     worker.wait_for(lambda: answers(worker, name, "web") == {"w1", "w2", "w3", "w4"})
-    assert [answers(worker, name, each, 1) for each in ("w1", "w2")] == [{"w1"}, {"w2"}]
+    worker.wait_for(lambda: [answers(worker, name, each, 1) for each in ("w1", "w2")] == [{"w1"}, {"w2"}])
     for asked, count in (("web", 1), ("tasks.web", 4), ("front", 4)):
         worker.wait_for(
-            lambda: worker.out("exec", name, "nslookup", "-type=a", f"{asked}.").count("Address: 10.") == count
+            lambda: (
+                worker.out("exec", name, "nslookup", "-type=a", f"{asked}.", check=False).count("Address: 10.") == count
+            )
         )
     assert worker.out("exec", name, "cat", "/run/secrets/key") == "hush"
     worker.cli("exec", name, "ping", "-c1", OUTSIDE)
