@@ -83,9 +83,9 @@ def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     # Imported modules and recovered state stay in memory, so collecting garbage now would waste time. bootstrap enables
     # it again.
     gc.disable()
-    import trio  # imported late: --version and --validate need neither trio nor the engine
-
     with postponing():
+        import trio  # imported late: --version and --validate need neither trio nor the engine
+
         from engine import bootstrap
 
     trio.run(bootstrap.run, config, reread)

@@ -1,7 +1,7 @@
 """Imports at first use what most engines never use.
 
 Quart imports templates, a test client, a development server and a second event loop's server, which together take a
-tenth of a second and 7 MiB at each start. D-Bus and tracked flows are needed only on some hosts.
+tenth of a second and 7 MiB at each start. HTTP/2, D-Bus and tracked flows are needed only on some hosts.
 
 While the engine is imported, these modules are replaced by stand-ins that import them when they are needed.
 Python 3.15 can do this itself (PEP 810).
@@ -10,14 +10,18 @@ Python 3.15 can do this itself (PEP 810).
 from __future__ import annotations
 
 import importlib
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
+_compile = re.compile
 _TEMPLATES = "render_template render_template_string stream_template stream_template_string Environment"
 RARELY_USED = {
+    "engine.api.http.http2": "Http2Requests",
+    "engine.http2.connection": "ByteStream Stream",
     "engine.drivers.linux.runtime.systemd": "",
     "pyroute2.netlink.nfnetlink.nfctsocket": "",
     "flask.templating": f"{_TEMPLATES} DispatchingJinjaLoader _default_template_ctx_processor",
@@ -30,6 +34,11 @@ RARELY_USED = {
     "hypercorn.protocol.ws_stream": "WSStream",
     "werkzeug.serving": "run_simple is_running_from_reloader",
     "werkzeug.test": "Client",
+    "werkzeug.formparser": "default_stream_factory FormDataParser",
+    "werkzeug.sansio.multipart": "Data Epilogue Field File MultipartDecoder MultipartEncoder NeedData Preamble",
+    "importlib.metadata": "version entry_points",
+    "multiprocessing.synchronize": "Event",
+    "h2.events": "",
     "pdb": "",
     "logging.config": "dictConfig fileConfig",
     "urllib.request": "Request",
@@ -39,7 +48,9 @@ RARELY_USED = {
 
 @contextmanager
 def postponing(modules: Mapping[str, str] = RARELY_USED) -> Iterator[None]:
-    """Let imports inside the block get stand-ins for these modules. Later imports get the real ones."""
+    """Let imports inside the block get stand-ins for these modules. Later imports get the real ones. Patterns that are
+    made inside the block are compiled at their first use; there are some hundreds, and a start uses few."""
+    vars(re)["compile"] = _LatePattern
     for module, names in modules.items():
         if module not in sys.modules:
             stand_in = sys.modules[module] = _LateModule(module)
@@ -47,6 +58,7 @@ def postponing(modules: Mapping[str, str] = RARELY_USED) -> Iterator[None]:
     try:
         yield
     finally:
+        vars(re)["compile"] = _compile
         for module in modules:
             _withdraw(module)
 
@@ -59,6 +71,18 @@ def _withdraw(module: str) -> None:
 def _real(module: str, name: str) -> Any:
     _withdraw(module)
     return getattr(importlib.import_module(module), name)
+
+
+class _LatePattern:
+    __class__ = re.Pattern  # type: ignore[assignment]  # `re.sub(pattern, ...)` and the like check it
+
+    def __init__(self, pattern: Any, flags: int = 0) -> None:
+        self._arguments = pattern, flags
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return vars(self).setdefault(name, getattr(_compile(*self._arguments), name))
 
 
 class _LateModule(ModuleType):

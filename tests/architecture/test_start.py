@@ -33,5 +33,8 @@ app = EngineApp()
 app.add_url_rule("/boats/<name>", "boat", print)
 print(app.jinja_env.from_string("{{ 6 * 7 }}").render(), driver.systemd.PRIVATE)
 print(app.url_map.bind("").build("boat", {"name": "pequod"}))
+import re
+from engine.api.http.versions import _NUMBER
+print(_NUMBER.fullmatch("1.53")[2], re.sub(_NUMBER, "x", "v1.53"), type(re.compile("")).__name__)
 """
-    assert after_the_start(code).split() == ["42", "/run/systemd/private", "/boats/pequod"]
+    assert after_the_start(code).split() == ["42", "/run/systemd/private", "/boats/pequod", "53", "vx", "Pattern"]
