@@ -21,6 +21,7 @@ from tests.simulation.drivers.network import (
     SimulatedResolver,
     SimulatedSandboxes,
 )
+from tests.simulation.drivers.peers import SimulatedPeers, Switch
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.drivers.storage import (
     NoRegistry,
@@ -31,7 +32,7 @@ from tests.simulation.drivers.storage import (
     SimulatedRootFilesystems,
     SimulatedVolumes,
 )
-from tests.simulation.faults import Faults, Gate
+from tests.simulation.faults import Faults, Gate, SimulatedClock
 from tests.simulation.machine import Machine
 
 HOST_PROFILE = HostProfile(
@@ -84,7 +85,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         process_table=absent,
         registry=cast(Any, NoRegistry()),
         repositories=absent,
-        peers=absent,
+        peers=SimulatedPeers(Switch(faults.random), "10.0.2.15", SimulatedClock()),
         swarm=lambda: machine.swarm,
         begin=begin,
         leave_clients_attached=runtime.leave_clients_attached,
