@@ -3,8 +3,7 @@
     scripts/spec_table.py engine-api-v1.53.yaml > tests/api/operations-v1.53.json
 
 Prints one operation per line (parameters, documented statuses, body), then one definition per line (only types and
-fields). Parts that this engine does not support (services, plugins) are left out. Needs PyYAML, which no other part of
-the project uses.
+fields). Managed plugins are left out.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any
 
 import yaml  # type: ignore[import-untyped, unused-ignore]
 
-LEFT_OUT = ("/services", "/tasks", "/plugins")
+LEFT_OUT = ("/plugins",)
 KEPT = ("type", "format", "enum", "required", "additionalProperties", "items", "properties")
 
 

@@ -27,6 +27,7 @@ OPERATIONS = tuple(
     and operation.path != "/swarm/leave"
 )
 NAMES = ("kept", "password")
+SERVICE = {"Name": "kept", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
 SEQUENCE = b"update out of sequence"
 ELSEWHERE = ("/swarm/init", "/swarm/join")
 """503 on a manager: it is part of a swarm already."""
@@ -36,7 +37,7 @@ ELSEWHERE = ("/swarm/init", "/swarm/join")
 def module_engine() -> Iterator[Engine]:
     with running_engine() as engine:
         engine.add_uplink()
-        engine.cli("swarm", "init")
+        engine.cli("swarm", "init", "--availability", "pause")  # the tasks of random services must not run
         yield engine
 
 
@@ -49,6 +50,8 @@ def test_every_operation_bears_every_request(engine: Engine, operation: Operatio
     def bears(data: st.DataObject) -> None:
         for kind in ("secrets", "configs"):
             engine.request("POST", f"/{kind}/create", {"Name": "kept", "Data": "eA=="})
+        if operation.path.startswith("/services"):
+            engine.request("POST", "/services/create", SERVICE)
         target = f"{data.draw(spec.targets(operation, NAMES))}?{data.draw(spec.queries(operation))}"
         headers = data.draw(spec.headers(operation))
         body = data.draw(spec.bodies(operation)) if operation.body else None
