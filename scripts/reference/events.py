@@ -10,6 +10,7 @@ import enum
 import inspect
 import sys
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +38,7 @@ def events_page(deciders: Iterable[Decider[Any]] = EVERY_DECIDER) -> str:
         parts.extend(_section(event) for event in decider.events)
     parts.append("\n## Values\n\nWhat fields are made of, with their stored names.\n")
     values = _values_of(event for decider in deciders for event in decider.events)
-    parts.extend(_value_section(value) for value in sorted(values, key=lambda value: value.__name__))
+    parts.extend(_value_section(value) for value in sorted(values, key=attrgetter("__name__", "__module__")))
     return "".join(parts)
 
 
