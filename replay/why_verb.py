@@ -85,7 +85,7 @@ def _why(question: Question) -> int:
 
 
 def _in_best_log(question: Question, word: str, times: LocalTime) -> tuple[Question, Story]:
-    """An object of any log comes before a refused request that only named it, and a task before its container."""
+    """A name means a task, then a container or the refused request for one, then any other object."""
     if _TASK.fullmatch(word):
         with contextlib.suppress(NotFoundError):
             return question.of_swarm, _of_word(question.of_swarm, word, times)
@@ -95,10 +95,14 @@ def _in_best_log(question: Question, word: str, times: LocalTime) -> tuple[Quest
         latest = _latest_refusal(question.reader, word)
         if latest is None:
             raise
-        label = word.removeprefix("/")
-        return question, Story(stream=latest.last.stream, label=label, verdict=latest.sentence(times), failure=True)
-    latest = _latest_refusal(question.reader, word)
-    return question, replace(told, facts=(("refused", latest.sentence(times)), *told.facts)) if latest else told
+    else:
+        latest = _latest_refusal(question.reader, word)
+        if latest is None:
+            return question, told
+        if latest.refusal.denied or not told.stream.startswith(("network:", "volume:", "image:")):
+            return question, replace(told, facts=(("refused", latest.sentence(times)), *told.facts))
+    label = word.removeprefix("/")
+    return question, Story(stream=latest.last.stream, label=label, verdict=latest.sentence(times), failure=True)
 
 
 def _of_word(question: Question, word: str, times: LocalTime) -> Story:

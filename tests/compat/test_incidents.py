@@ -445,6 +445,7 @@ def test_the_verdict_names_the_person_or_the_cause(engine: Engine, name: str) ->
 
 
 def test_a_refused_run_is_explained_until_it_succeeds(engine: Engine) -> None:
+    engine.cli("network", "create", "shop")
     for _ in range(2):
         engine.cli("run", "--name", "shop", "-m", "1m", "busybox", check=False)
     sentence = rf"{WHO} could not create shop {WHEN}: Minimum memory limit allowed is 6MB\. That happened 2 times"
