@@ -19,6 +19,7 @@ import pytest
 
 from tests.support.engine import Engine
 from tests.support.hijacked import hijacked
+from tests.support.images import image_of, layer_of
 
 TRIES = int(os.environ.get("ISHMAEL_TRIES", "8"))
 ALL = "stream=1&stdout=1&stderr=1"
@@ -198,17 +199,16 @@ def test_who_waits_for_a_removal_finds_the_volumes_gone(engine: Engine) -> None:
 @pytest.mark.parametrize("path", ["/images/{}/get", "/containers/{}/export", "/containers/{}/archive?path=/"])
 def test_an_archive_is_whole_though_its_object_is_removed_meanwhile(engine: Engine, path: str, clients: int) -> None:
     """Clients treat a response without its last chunk as interrupted."""
+    image = image_of(layer_of({"longer than a socket holds": os.urandom(1 << 20)})).docker_archive("whole:latest")
 
     def wrong() -> object:
-        created = create(engine, "sleep", "1000")
-        called = "whole" if "images" in path else created
-        engine.post(f"/commit?container={created}&repo=whole")
-        kind = "images" if "images" in path else "containers"
+        kind = path.split("/")[1]
+        called = "whole" if kind == "images" else create(engine, "true")
+        if kind == "images":
+            engine.request("POST", "/images/load", image)
         with engine.answering("GET", path.format(called)) as answer:
             removed = engine.request("DELETE", f"/{kind}/{called}?force=1")
             archive = answer.read()  # raises IncompleteRead without the last chunk
-        engine.request("DELETE", f"/containers/{created}?force=1")
-        engine.request("DELETE", "/images/whole?force=1")
         names = tarfile.open(fileobj=io.BytesIO(archive)).getnames()
         return removed[0] not in (200, 204) and removed or len(names) < 3 and names
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import secrets
 import socket
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,17 @@ def has(v1: str, controller: str) -> bool:
     if V2:
         return controller in Path("/sys/fs/cgroup/cgroup.controllers").read_text().split()
     return Path("/sys/fs/cgroup", v1).exists()
+
+
+def keeps_soft_limits() -> bool:
+    """Linux 7.3 still has the file in version 1, but ignores what is written to it."""
+    limit = Path(f"/sys/fs/cgroup/memory/soft-{secrets.token_hex(4)}/memory.soft_limit_in_bytes")
+    limit.parent.mkdir()
+    try:
+        limit.write_text(str(MIB))
+        return int(limit.read_text()) == MIB
+    finally:
+        limit.parent.rmdir()
 
 
 def read(engine: Engine, name: str, controller: str, v1: str, v2: str) -> str:
@@ -60,7 +72,8 @@ def test_memory_swap_and_reservation(engine: Engine) -> None:
     """RES-02: the default for swap is twice the memory; -1 means no limit."""
     run(engine, "box-m", "-m", "64m", "--memory-reservation", "32m")
     assert read(engine, "box-m", "memory", "memory.limit_in_bytes", "memory.max") == str(64 * MIB)
-    assert read(engine, "box-m", "memory", "memory.soft_limit_in_bytes", "memory.low") == str(32 * MIB)
+    if V2 or keeps_soft_limits():
+        assert read(engine, "box-m", "memory", "memory.soft_limit_in_bytes", "memory.low") == str(32 * MIB)
     told = engine.json("/containers/box-m/json")["HostConfig"]
     assert (told["Memory"], told["MemorySwap"], told["MemoryReservation"]) == (64 * MIB, 128 * MIB, 32 * MIB)
     if engine.json("/info")["SwapLimit"]:

@@ -194,7 +194,7 @@ def test_devices_of_others_are_refused(engine: Engine) -> None:
     gpus = engine.cli("run", "--rm", "--gpus", "all", "busybox", "true", check=False)
     assert 'could not select device driver "" with capabilities: [[gpu]]' in gpus.stderr
     cdi = engine.cli("run", "--rm", "--device", "vendor.com/class=one", "busybox", "true", check=False)
-    assert 'could not select device driver "cdi" with capabilities: []' in cdi.stderr
+    assert "unresolvable CDI devices vendor.com/class=one" in cdi.stderr
 
 
 def test_sysctls_of_a_namespace_only(engine: Engine) -> None:
