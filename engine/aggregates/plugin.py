@@ -163,6 +163,7 @@ DECIDER: Decider[PluginState] = Decider(
     decide=decide,
     evolve=evolve,
     terminal=lambda state: state.status is PluginStatus.REMOVED,
+    endings=(PluginRemoved,),
     commands=(InstallPlugin, SetPlugin, EnablePlugin, DisablePlugin, RemovePlugin),
     events=(PluginInstalled, PluginSet, PluginEnabled, PluginDisabled, PluginRemoved),
 )
