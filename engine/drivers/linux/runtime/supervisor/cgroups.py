@@ -119,6 +119,14 @@ def oom_kills(path: str) -> int:
     return sum(_oom_kills(here + "/" + name) for here, _, _ in os.walk(directory))
 
 
+def is_spared(path: str) -> bool:
+    """Whether a v1 memory.oom_control lets processes wait instead of killing them."""
+    try:
+        return b"oom_kill_disable 1" in _read(path)
+    except OSError:
+        return False
+
+
 def _has_subgroups(directory: str) -> bool:
     try:
         return os.stat(directory).st_nlink > 2

@@ -1,8 +1,8 @@
 """Watches for containers that run out of memory.
 
 Uses an eventfd per container on cgroup v1, which has no other way, and one inotify instance for all on v2. Counts
-belong to the current run. On v1, they are the times that a container was short of memory (counted when the kernel
-starts to look for a process to kill); on v2, the number of killed processes.
+belong to the current run. They are the number of killed processes; with `--oom-kill-disable`, the times that a container
+was short of memory.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 EVENT = struct.Struct("iIII")
 READ_BYTES = 4096
 CONTROL = "memory.oom_control"
+FIRST_LOOK_S, LAST_LOOK_S = 0.001, 10.0
 
 
 class Ooms:
@@ -52,8 +53,14 @@ class Ooms:
             return
         self._look(process)
 
+    def last_look(self, process: Process) -> None:
+        """Report a kill of v1 before the exit that it caused."""
+        if process.pid in self._eventfds:
+            self._look(process)
+
     def forget(self, process: Process) -> None:
         """The process has ended; its exit has the final count."""
+        self._loop.forget((self, process))
         fd = self._eventfds.pop(process.pid, -1)
         if fd >= 0:
             self._loop.unwatch(fd)
@@ -78,8 +85,17 @@ class Ooms:
         self._loop.watch(fd, lambda events: self._on_control(process, fd))
 
     def _on_control(self, process: Process, fd: int) -> None:
-        """The kernel sends this event before it has counted the kill."""
-        self._grown(process, self.count(process) + os.eventfd_read(fd))
+        """The kernel sends this event before it has counted the kill, and may send several for one kill."""
+        shortages = os.eventfd_read(fd)
+        if cgroups.is_spared(process.group["oom"]):
+            self._grown(process, self.count(process) + shortages)
+        else:
+            self._look_for_a_while(process, FIRST_LOOK_S)
+
+    def _look_for_a_while(self, process: Process, pause_s: float) -> None:
+        self._look(process)
+        if pause_s < LAST_LOOK_S:
+            self._loop.after(pause_s, (self, process), lambda: self._look_for_a_while(process, 2 * pause_s))
 
     def _watch_events(self, process: Process, path: str) -> None:
         if self._inotify < 0:

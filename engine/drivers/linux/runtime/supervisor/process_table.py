@@ -266,6 +266,7 @@ class ProcessTable:
             if not process.started:
                 return
         self._remove(process)
+        self._ooms.last_look(process)
         self._ooms.forget(process)
         if not process.exec_id:
             self.on_container_end(process.id)
