@@ -158,13 +158,13 @@ class Connection:
         if idle and (self._half_closed or self._server.closing):
             await self.linger()
 
-    async def linger(self) -> None:
+    async def linger(self, seconds: float = LINGER_S) -> None:
         """Shut down sending, and discard what the client still sends for a while. Closing a connection with unread data
         resets it, and the client would not see the response."""
         if self._lingering or self._released is not None:
             return  # a hijacked stream is only closed here: shutdown(2) would end it for the process that uses it
         self._lingering = True
-        self._read_scope.deadline = trio.current_time() + (0 if self._half_closed else LINGER_S)
+        self._read_scope.deadline = trio.current_time() + (0 if self._half_closed else seconds)
         try:
             # Shielded, because the end of a response cancels its request, and this is still a part of it.
             with trio.move_on_after(LINGER_S, shield=True):

@@ -23,6 +23,8 @@ from engine.bulkhead import Bulkhead
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
 
+IDLE_LINGER_S = 0.1
+"""An idle connection has no response that a reset could destroy."""
 LAST_CALL_S = 0.25
 """A client that has just connected, or was just answered, may be sending a request. Closing at once would lose it."""
 _broken_tls = Bulkhead("a TLS connection")
@@ -71,7 +73,7 @@ async def serve_api(
                 if live:
                     await trio.sleep(min(grace_s, LAST_CALL_S))
                 for connection in [connection for connection in live if connection.idle]:
-                    await connection.linger()
+                    await connection.linger(IDLE_LINGER_S)
             closing.set()
 
 

@@ -31,7 +31,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         query, version = Query.of(request), request.api_version
         if query.flag("size"):
             return Response(await reads.sized_listing(query, version), content_type="application/json")
-        if query.filters() or (query.integer("limit") or 0) > 0:
+        if query.filters().values or (query.integer("limit") or 0) > 0:
             return repeatable(partial(reads.listing, query, version))
         return repeatable(partial(reads.plain_listing, version, everything=query.flag("all")))
 
