@@ -78,7 +78,8 @@ def _imported(file: Path) -> tuple[Path, ...]:
         module = (base or plain).decode()
         modules.add(module)
         # An imported name may be a module: `from engine.aggregates import image`.
-        modules.update(f"{module}.{name.decode()}" for name in _NAME.findall(names))
+        if (package := _file(module)) is not None and package.name == "__init__.py":
+            modules.update(f"{module}.{name.decode()}" for name in _NAME.findall(names))
     return tuple(found for module in modules if module.startswith(_FOLLOWED) and (found := _file(module)) is not None)
 
 
