@@ -1,8 +1,8 @@
 """Watches for containers that run out of memory.
 
 Uses an eventfd per container on cgroup v1, which has no other way, and one inotify instance for all on v2. Counts
-belong to the current run. They are the number of killed processes; with `--oom-kill-disable`, the times that a container
-was short of memory.
+belong to the current run. They are the number of killed processes; with `--oom-kill-disable`, the times that a
+container was short of memory.
 """
 
 from __future__ import annotations
