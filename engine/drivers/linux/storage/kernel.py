@@ -101,8 +101,13 @@ def setns(fd: int, kind: int) -> None:
     _check(_libc.setns(fd, kind), "setns")
 
 
-def syncfs(fd: int) -> None:
-    _check(_libc.syncfs(fd), "syncfs")
+def syncfs(directory: str | os.PathLike[str]) -> None:
+    """Flush the file system that holds a directory. Raises OSError."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        _check(_libc.syncfs(fd), "syncfs")
+    finally:
+        os.close(fd)
 
 
 def mark_top_directory(path: str) -> None:

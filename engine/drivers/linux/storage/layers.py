@@ -26,7 +26,7 @@ from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 from engine.drivers.linux.storage.speculative_unpack import GUESSES_MAX, EarlyLayers
 from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE, Tree, Trees
 from engine.drivers.linux.storage.workers import Workers
@@ -311,16 +311,7 @@ def _settle(places: Places) -> None:
         layer for name in _names(places.layers)
         if not os.path.exists(f"{(layer := f'{places.layers}/{name}')}/{_DURABLE}")
     ]  # fmt: skip
-    if not fresh:
-        return
-    fd = os.open(places.layers, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        kernel.syncfs(fd)
-    finally:
-        os.close(fd)
-    for layer in fresh:
-        with contextlib.suppress(FileNotFoundError):
-            os.close(os.open(f"{layer}/{_DURABLE}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+    mark_durable(places.layers, fresh, _DURABLE)
 
 
 def _doubtful(places: Places) -> tuple[ChainID, ...]:

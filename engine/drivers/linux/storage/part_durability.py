@@ -9,9 +9,8 @@ from __future__ import annotations
 import contextlib
 import os
 
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.layers import boot_id
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 
 _BOOT, _SYNCED = "boot", "synced"
 
@@ -45,13 +44,4 @@ def settle_parts(places: Places) -> None:
         and not os.path.exists(f"{(directory := f'{places.builds}/{name}')}/{_SYNCED}")
         and not os.path.exists(f"{directory}/work")
     ]
-    if not fresh:
-        return
-    fd = os.open(places.builds, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        kernel.syncfs(fd)
-    finally:
-        os.close(fd)
-    for directory in fresh:
-        with contextlib.suppress(FileNotFoundError):
-            os.close(os.open(f"{directory}/{_SYNCED}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+    mark_durable(places.builds, fresh, _SYNCED)

@@ -123,6 +123,15 @@ def sync_directory(path: str) -> None:
         os.close(fd)
 
 
+def mark_durable(parent: str, directories: list[str], mark: str) -> None:
+    """Flush the file system of `parent`, then create the file `mark` in each of the directories that still exists."""
+    if directories:
+        kernel.syncfs(parent)
+    for directory in directories:
+        with contextlib.suppress(FileNotFoundError):
+            os.close(os.open(f"{directory}/{mark}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+
+
 def _spread(path: str) -> str:
     """Create a directory whose children ext4 spreads over the disk, if it does not exist."""
     if not os.path.isdir(path):

@@ -58,7 +58,7 @@ class LinuxPluginFiles:
             layer = await trio.to_thread.run_sync(_compressed, plain, limiter=self._limiter)
             for used in (upload, unpacked, plain):
                 self._places.discard(str(used))
-            await trio.to_thread.run_sync(_sync, folder, limiter=self._limiter)
+            await trio.to_thread.run_sync(kernel.syncfs, folder, limiter=self._limiter)
             return config, layer, made["digest"]
 
     async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
@@ -73,7 +73,7 @@ class LinuxPluginFiles:
                 await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
                 self._places.discard(str(rootfs))
                 (folder / "next").rename(rootfs)
-            await trio.to_thread.run_sync(_sync, folder, limiter=self._limiter)
+            await trio.to_thread.run_sync(kernel.syncfs, folder, limiter=self._limiter)
 
     def _made(self, name: str) -> Path:
         self._root.mkdir(0o700, exist_ok=True)
@@ -186,11 +186,3 @@ def _compressed(plain: Path) -> Descriptor:
         digest = hashlib.file_digest(target, "sha256").hexdigest()
     os.rename(f"{plain}.gz", plain.with_name(digest))
     return Descriptor(media_type=DOCKER_LAYER_GZIP, digest=Digest(f"sha256:{digest}"), size=size)
-
-
-def _sync(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        kernel.syncfs(fd)
-    finally:
-        os.close(fd)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
@@ -16,8 +15,4 @@ def copy_root(fields: dict[str, Any]) -> None:
     copy_tree(first, fields["target"])
     for other in others:
         copy_tree(other, fields["target"], missing=True)
-    fd = os.open(fields["target"], os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        kernel.syncfs(fd)
-    finally:
-        os.close(fd)
+    kernel.syncfs(fields["target"])
