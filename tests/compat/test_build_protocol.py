@@ -105,6 +105,7 @@ async def be_the_frontend(connection: socket.socket) -> None:
             decode(await caller.call(f"{SERVICE}/Solve", encode(request)), m.BridgeSolveResponse).result or m.Result()
         )
 
+    layout = f"oci-layout://docker.io/library/a@sha256:{'0' * 64}"
     async with calling(trio.SocketStream(trio.socket.from_stdlib_socket(connection))) as caller:
         for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune", f"{SERVICE}/NewContainer"):
             with pytest.raises(Status, match="unknown method"):
@@ -116,9 +117,14 @@ async def be_the_frontend(connection: socket.socket) -> None:
             (step(op.Source(identifier="git://a/b", attributes={"git.fullurl": "/"})), "transport 'file' not allowed"),
             (step(op.File(actions=(op.FileAction(rm=op.Remove()),) * 1001), BUSYBOX), "more than 1000"),
             (Output(BUSYBOX.step, 7), "invalid output index 7"),
+            (step(op.Source(identifier="local://context", attributes={"local.session": "other"})), "another session"),
+            (step(op.Source(identifier=layout, attributes={"oci.session": "other"})), "another session"),
         ):
             with pytest.raises(Status, match=words):
                 await solve(hostile)
+        detour = m.BridgeSolveRequest(frontend="dockerfile.v0", options={"local-sessionid:dockerfile": "other"})
+        with pytest.raises(Status, match="another session"):
+            await caller.call(f"{SERVICE}/Solve", encode(detour))
         ref = ((await solve(step(op.Source(identifier="local://context")))).ref or m.Ref()).id
         listed = await caller.call(f"{SERVICE}/ReadDir", encode(m.ReadDirectoryRequest(ref=ref, path="../..")))
         assert [entry.path for entry in decode(listed, m.ReadDirectoryResponse).entries] == ["Dockerfile"]
@@ -172,3 +178,15 @@ def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_pa
     said = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
     assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in said and "test swordfish" in said
     assert json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"][0]["step"].endswith("test $TOKEN")
+
+
+def test_baked_targets_share_a_context_and_build_on_each_other(engine: Engine, tmp_path: Path) -> None:
+    """The second build reads from the session of the first, which may end sooner."""
+    targets = {
+        "first": {"context": str(tmp_path), "target": "first", "tags": ["first"]},
+        "second": {"context": str(tmp_path), "contexts": {"base": "target:first"}, "tags": ["second"]},
+    }
+    dockerfile = "FROM busybox AS first\nCOPY f /one\nFROM base\nCOPY f /two\n"
+    write(tmp_path, {"Dockerfile": dockerfile, "f": "x", "bake.json": json.dumps({"target": targets})})
+    engine.cli("buildx", "bake", "-f", str(tmp_path / "bake.json"), *targets)
+    assert engine.out("run", "--rm", "second", "cat", "/one", "/two") == "xx"

@@ -7,7 +7,7 @@ Source: moby/buildkit frontend/gateway/gateway.go.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import trio
 from msgspec.structs import replace
@@ -102,10 +102,14 @@ class Bridge:
         """Return what to export: the client's graph, a frontend's result, or the one that the client returns."""
         self._is_open.set()
         if request.definition:
-            return m.Result(ref=self._refer(await read_graph(request.definition)))
+            return m.Result(ref=self._refer(await self._graph(request.definition)))
         if request.frontend:
             return await self._frontend(request.frontend, request.frontend_attributes, request.frontend_inputs)
         return _returned(await self._returned.get())
+
+    def borrows(self, session_id: str) -> bool:
+        """Return whether the build may read from this session of another build."""
+        return session_id not in ("", self._build.session) and session_id in self._build.named_sessions
 
     def graph_of(self, ref: str) -> Graph:
         """Return an empty graph for "". Raises Rejected(NOT_FOUND)."""
@@ -151,10 +155,11 @@ class Bridge:
             raise invalid(f"invalid frontend: {frontend}")
         if not all(inputs.values()):
             raise invalid("invalid nil input definition to definition op")
-        graphs = {name: await read_graph(body) for name, body in inputs.items()}
+        graphs = {name: await self._graph(body) for name, body in inputs.items()}
         request = Request(options=options, session=build.session, platform=self._builds.host, inputs=graphs)
         if not self._is_image:
             build.frontend, build.options = frontend, options
+        self._allow_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import([m.Exporter(type="registry", attributes={"ref": name}) for name in names])
         if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
@@ -193,6 +198,18 @@ class Bridge:
         if not self._is_image:
             await CacheTransfers(self._builds, self._build).load(places)
 
+    async def _graph(self, definition: bytes) -> Graph:
+        """Read a graph of the caller."""
+        graph = await read_graph(definition)
+        sources = (one.operation for one in graph.vertices.values() if isinstance(one.operation, Source))
+        self._allow_sessions(one.attributes.get(key, "") for one in sources for key in ("local.session", "oci.session"))
+        return graph
+
+    def _allow_sessions(self, session_ids: Iterable[str]) -> None:
+        """A session serves the files of its client, so only the client may name one, not a frontend's image."""
+        if not self._is_image:
+            self._build.named_sessions.update(session_ids)
+
     def _refer(self, graph: Graph) -> m.Ref:
         """Return a reference with which the caller can name the result of a graph."""
         if graph.result is None:
@@ -224,7 +241,7 @@ class Bridge:
         if request.frontend:
             result = await self._frontend(request.frontend, request.options, request.frontend_inputs)
         else:
-            result = m.Result(ref=self._refer(await read_graph(request.definition)))
+            result = m.Result(ref=self._refer(await self._graph(request.definition)))
         if request.evaluate:
             await together(self._tree, refs_of(result).values())
         return encode(m.BridgeSolveResponse(result=result))
@@ -262,6 +279,8 @@ class Bridge:
     async def _image(
         self, name: str, platform: Platform | None, mode: str, shown: str, layout: tuple[str, str] | None
     ) -> ResolvedImage:
+        if layout:
+            self._allow_sessions([layout[0]])
         query = ImageQuery(
             reference=name,
             platform=platform or self._builds.host,

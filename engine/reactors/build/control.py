@@ -122,7 +122,8 @@ class Control:
         )
 
     async def _solve(self, cause: Cause, call: Call) -> bytes:
-        """Return at the end of the build."""
+        """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
+        because the client closes the session when it has the answer."""
         request = await read_request(call, m.SolveRequest)
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
@@ -132,7 +133,6 @@ class Control:
             job = Job(self._builds, request)
             response = await self._run(job, request, progress, cause)
             details = Details(progress=progress, response=response, provenances=job.provenances)
-            return encode(m.SolveResponse(exporter_response=response))
         except (Rejected, PortError) as error:
             details = Details(progress=progress, failure=m.Failure(code=status_of(error).code, message=error.message))
             raise
@@ -141,6 +141,9 @@ class Control:
             self._bridges.pop(request.ref, None)
             self._builds.history.keep(request.ref, details)
             self._wake()
+        while any(bridge.borrows(request.session) for bridge in self._bridges.values()):
+            await self._changed.wait()
+        return encode(m.SolveResponse(exporter_response=response))
 
     async def _run(self, job: Job, request: m.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:
         settings = Settings(

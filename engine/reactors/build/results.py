@@ -178,6 +178,8 @@ class Build:
         """See kept_sources.py."""
         self.session = ""
         """The session of a client with BuildKit's protocol."""
+        self.named_sessions: set[str] = set()
+        """Other sessions that the client has named, as `buildx bake` does for contexts that builds share."""
         self.hold = hold
         """Protects the blobs and layers that it uses or makes. Those of no image are discarded after it."""
         self.layers: dict[ChainID, ImageLayer] = {}

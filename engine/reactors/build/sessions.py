@@ -124,6 +124,13 @@ class Sessions:
             raise PortError("session", f"no active session for {session_id}", fault=Fault.UNAVAILABLE)
         return self._here[session_id]
 
+    async def named(self, build: Build, session_id: str) -> Session:
+        """Return the session that a source names; the build's own for "". Raises Rejected(FORBIDDEN) if the client has
+        not named it, and the errors of `get`."""
+        if session_id not in ("", build.session) and session_id not in build.named_sessions:
+            raise Rejected(Reason.FORBIDDEN, "only the client may name another session")
+        return await self.get(session_id or build.session)
+
     async def call(self, build: Build, method: str, request: bytes) -> bytes | None:
         """Call a method of a build's client; None if the client does not provide it. Raises PortError."""
         if not build.session:
@@ -218,7 +225,7 @@ class Sessions:
         requested."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are received"
-        session = await self.get(source.attributes.get("local.session") or build.session)
+        session = await self.named(build, source.attributes.get("local.session", ""))
         fields = {
             "include-patterns": listed(source, "local.includepattern"),
             "exclude-patterns": listed(source, "local.excludepatterns"),

@@ -120,7 +120,7 @@ class Sources:
         self, name: str, layout: tuple[str, str], build: Build, platform: WirePlatform
     ) -> tuple[ClientStore, Manifest, bytes]:
         """Return an image's manifest and configuration. name: with a digest."""
-        store = ClientStore(await self._sessions.get(layout[0] or build.session), f"oci:{layout[1]}")
+        store = ClientStore(await self._sessions.named(build, layout[0]), f"oci:{layout[1]}")
         digest: str = parse_reference(name).digest
         for _ in range(INDEXES_MAX):
             found = parse_manifest(await store.manifest(digest))
