@@ -6,6 +6,7 @@ networks that ended, restarts of the engine, and differences from the previous c
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import islice
 
@@ -51,7 +52,7 @@ def recent_changes(log: Log, past: Past, about: Verdict, network_name: Names) ->
     found = [*_replacement(log, past, about), *_addresses(past, network_name), *_before(log, past, about, network_name)]
     if past.state.alive:
         later = (each for each in past.own if each.position > about.position and not _is_said(each.event, about))
-        found += [change for recorded in later for change in _own(recorded, network_name)]
+        found += [change for recorded in later for change in _own(past, recorded, network_name)]
     elif past.runs and past.runs[-1].end is not None and about.at < past.runs[-1].end.time_ns - RECORDED_WITHIN_NS:
         found = [change for change in found if change.time_ns <= about.at]  # it ended while no engine ran
     chosen = sorted(found, key=lambda change: (change.weight, -change.time_ns))[:CHANGES_MAX]
@@ -83,7 +84,7 @@ def _before(log: Log, past: Past, about: Verdict, network_name: Names) -> Iterat
             break
         if recorded.key == key:
             if not _is_said(recorded.event, about):
-                yield from _own(recorded, network_name)
+                yield from _own(past, recorded, network_name)
         elif isinstance(recorded.event, c.ContainerExited):
             if not about.failure:
                 continue  # requested by a person, so it is not relevant for others
@@ -110,13 +111,12 @@ def _is_said(event: Event, about: Verdict) -> bool:
             return False
 
 
-def _own(recorded: Recorded, network_name: Names) -> Iterator[Change]:
+def _own(past: Past, recorded: Recorded, network_name: Names) -> Iterator[Change]:
     event, who = recorded.event, person(recorded.cause.actor)
     match event:
         case c.ContainerUpdated(resources=Resources() as resources) | c.ContainerUpdateRequested(resources=resources):
             if is_person(recorded.cause.actor):
-                limit = f"its memory limit to {size(resources.memory)}" if resources.memory else "its limits"
-                yield Change(recorded.time_ns, f"{who} changed {limit}", 0)
+                yield Change(recorded.time_ns, f"{who} changed {_limit(past, recorded, resources.memory)}", 0)
         case c.ContainerDisconnectRequested():
             yield Change(recorded.time_ns, f"{who} disconnected it from network {network_name(event.network_id)}", 0)
         case c.ContainerConnectFailed():
@@ -129,6 +129,20 @@ def _own(recorded: Recorded, network_name: Names) -> Iterator[Change]:
             yield Change(recorded.time_ns, "the kernel killed a process in it for lack of memory", 0)
         case c.ContainerRenamed():
             yield Change(recorded.time_ns, f"{who} renamed it from {event.old_name}", 3)
+
+
+def _limit(past: Past, update: Recorded, memory: int) -> str:
+    """Name the limit that an update changed. memory: bytes; the event has all limits, also those that stay."""
+    before = 0
+    for each in reversed(past.own[: bisect_left(past.own, update.position, key=lambda one: one.position)]):
+        match each.event:
+            case c.ContainerUpdated(resources=Resources(memory=before)):
+                break
+            case c.ContainerCreated() as created:
+                before = created.host.memory
+    if memory in (0, before):
+        return "its limits"
+    return f"its memory limit to {size(memory)}" + (f"; it was {size(before)}" if before else "")
 
 
 def _neighbour(log: Log, state: ContainerState, recorded: Recorded) -> Iterator[Change]:

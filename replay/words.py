@@ -75,6 +75,8 @@ def _of_container(event: Event) -> str:
             return f"exited with {exit_words(event.exit_code)}{how}"
         case c.ContainerOutOfMemory():
             return "out of memory: the kernel killed a process in it"
+        case c.ContainerUpdateRequested():
+            return f"asked to update: {_settings(event)}"
         case c.ContainerUpdated():
             return f"updated: {_settings(event)}"
         case c.ContainerStopped():
@@ -208,7 +210,7 @@ def _of_any(event: Event) -> str:
     return verb.replace("_", " ") + (f": {said}" if said else "")
 
 
-def _settings(event: c.ContainerUpdated) -> str:
+def _settings(event: c.ContainerUpdated | c.ContainerUpdateRequested) -> str:
     """Return the values that are set after an update: `Memory 67108864, restart always`."""
     told = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
     policy = event.restart_policy

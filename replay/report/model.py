@@ -253,7 +253,8 @@ def says(state: Any) -> Iterable[tuple[str, str]]:
             yield "image", state.config.image or short(state.image_id)
             addresses = [endpoint.ipv4_address or endpoint.ipv6_address for endpoint in state.endpoints]
             yield "address", ", ".join(filter(None, addresses))
-            yield "ports", ", ".join(f"{port.host_port}→{port.container_port}/{port.protocol}" for port in state.ports)
+            ports = (f"{port.host_port}→{port.container_port}/{port.protocol}" for port in state.ports)
+            yield "ports", ", ".join(dict.fromkeys(ports))  # once for IPv4 and IPv6
             yield "restarts", str(state.restart_count or "")
         case NetworkState():
             yield "driver", state.settings.driver

@@ -476,7 +476,7 @@ def test_a_lower_limit_explains_a_lack_of_memory() -> None:
     it.limit(64 * MIB)
     it.wait(30)
     it.exit(137, signal=9, oom=True)
-    assert changes(it) == ["carol (as root) changed its memory limit to 64 MiB"]
+    assert changes(it) == ["carol (as root) changed its memory limit to 64 MiB; it was 512 MiB"]
     assert "its limit of 64 MiB" in it.why().verdict
 
 
@@ -486,6 +486,9 @@ def test_what_changed_while_it_ran_is_mentioned() -> None:
     it.wait(3600)
     it.limit(64 * MIB)
     assert changes(it) == ["carol (as root) changed its memory limit to 64 MiB"]
+    it.wait(1)
+    it.limit(64 * MIB)
+    assert changes(it)[-1] == "carol (as root) changed its limits"
 
 
 def test_the_end_of_a_neighbour_and_what_people_did_inside_are_mentioned() -> None:
