@@ -105,6 +105,7 @@ async def be_the_frontend(connection: socket.socket) -> None:
             decode(await caller.call(f"{SERVICE}/Solve", encode(request)), m.BridgeSolveResponse).result or m.Result()
         )
 
+    stolen = step(op.Source(identifier="local://context", attributes={"local.session": "other"}))
     layout = f"oci-layout://docker.io/library/a@sha256:{'0' * 64}"
     async with calling(trio.SocketStream(trio.socket.from_stdlib_socket(connection))) as caller:
         for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune", f"{SERVICE}/NewContainer"):
@@ -117,14 +118,16 @@ async def be_the_frontend(connection: socket.socket) -> None:
             (step(op.Source(identifier="git://a/b", attributes={"git.fullurl": "/"})), "transport 'file' not allowed"),
             (step(op.File(actions=(op.FileAction(rm=op.Remove()),) * 1001), BUSYBOX), "more than 1000"),
             (Output(BUSYBOX.step, 7), "invalid output index 7"),
-            (step(op.Source(identifier="local://context", attributes={"local.session": "other"})), "another session"),
+            (stolen, "another session"),
             (step(op.Source(identifier=layout, attributes={"oci.session": "other"})), "another session"),
         ):
             with pytest.raises(Status, match=words):
                 await solve(hostile)
         detour = m.BridgeSolveRequest(frontend="dockerfile.v0", options={"local-sessionid:dockerfile": "other"})
-        with pytest.raises(Status, match="another session"):
-            await caller.call(f"{SERVICE}/Solve", encode(detour))
+        unevaluated = m.BridgeSolveRequest(definition=to_definition(assemble(stolen)))
+        for request in (detour, unevaluated):
+            with pytest.raises(Status, match="another session"):
+                await caller.call(f"{SERVICE}/Solve", encode(request))
         ref = ((await solve(step(op.Source(identifier="local://context")))).ref or m.Ref()).id
         listed = await caller.call(f"{SERVICE}/ReadDir", encode(m.ReadDirectoryRequest(ref=ref, path="../..")))
         assert [entry.path for entry in decode(listed, m.ReadDirectoryResponse).entries] == ["Dockerfile"]

@@ -43,6 +43,7 @@ from engine.reactors.build.progress import Warned
 from engine.reactors.build.requests import read_graph, read_request
 from engine.reactors.build.results import Build, Once, together
 from engine.reactors.build.service import Builds
+from engine.reactors.build.sessions import bare_id, check_named, is_named
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.sources import IMAGE, LAYOUT, layout_of
 from engine.reactors.build.statuses import status_of_failure
@@ -109,7 +110,7 @@ class Bridge:
 
     def borrows(self, session_id: str) -> bool:
         """Return whether the build may read from this session of another build."""
-        return session_id not in ("", self._build.session) and session_id in self._build.named_sessions
+        return bare_id(session_id) in self._build.named_sessions
 
     def graph_of(self, ref: str) -> Graph:
         """Return an empty graph for "". Raises Rejected(NOT_FOUND)."""
@@ -159,7 +160,7 @@ class Bridge:
         request = Request(options=options, session=build.session, platform=self._builds.host, inputs=graphs)
         if not self._is_image:
             build.frontend, build.options = frontend, options
-        self._allow_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
+        self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import([m.Exporter(type="registry", attributes={"ref": name}) for name in names])
         if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
@@ -199,16 +200,20 @@ class Bridge:
             await CacheTransfers(self._builds, self._build).load(places)
 
     async def _graph(self, definition: bytes) -> Graph:
-        """Read a graph of the caller."""
+        """Read a graph of the caller, and admit the sessions that it names."""
         graph = await read_graph(definition)
         sources = (one.operation for one in graph.vertices.values() if isinstance(one.operation, Source))
-        self._allow_sessions(one.attributes.get(key, "") for one in sources for key in ("local.session", "oci.session"))
+        self._admit_sessions(one.attributes.get(key, "") for one in sources for key in ("local.session", "oci.session"))
         return graph
 
-    def _allow_sessions(self, session_ids: Iterable[str]) -> None:
-        """A session serves the files of its client, so only the client may name one, not a frontend's image."""
-        if not self._is_image:
-            self._build.named_sessions.update(session_ids)
+    def _admit_sessions(self, session_ids: Iterable[str]) -> None:
+        """A session serves the files of its client, so only the client may name one. A frontend's image is refused at
+        once, because the client might pass its graph on to another build."""
+        for session_id in session_ids:
+            if self._is_image:
+                check_named(self._build, session_id)
+            elif not is_named(self._build, session_id):
+                self._build.named_sessions.add(bare_id(session_id))
 
     def _refer(self, graph: Graph) -> m.Ref:
         """Return a reference with which the caller can name the result of a graph."""
@@ -280,7 +285,7 @@ class Bridge:
         self, name: str, platform: Platform | None, mode: str, shown: str, layout: tuple[str, str] | None
     ) -> ResolvedImage:
         if layout:
-            self._allow_sessions([layout[0]])
+            self._admit_sessions([layout[0]])
         query = ImageQuery(
             reference=name,
             platform=platform or self._builds.host,

@@ -123,7 +123,7 @@ class Control:
 
     async def _solve(self, cause: Cause, call: Call) -> bytes:
         """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
-        because the client closes the session when it has the answer."""
+        because the client closes the session when it has the answer. A failed build answers at once."""
         request = await read_request(call, m.SolveRequest)
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")

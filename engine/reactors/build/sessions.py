@@ -81,6 +81,23 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 raise PortError("session", status.message) from status
 
 
+def bare_id(session_id: str) -> str:
+    """Return an id without the `prefix:` that clients may add."""
+    return session_id.partition(":")[2] or session_id
+
+
+def is_named(build: Build, session_id: str) -> bool:
+    """Return whether the build's client has named the session. "" means the build's own."""
+    bare = bare_id(session_id)
+    return bare in ("", bare_id(build.session)) or bare in build.named_sessions
+
+
+def check_named(build: Build, session_id: str) -> None:
+    """Raise Rejected(FORBIDDEN) unless the build's client has named the session."""
+    if not is_named(build, session_id):
+        raise Rejected(Reason.FORBIDDEN, "only the client may name another session")
+
+
 class Sessions:
     def __init__(self, trees: BuildTrees, clock: Clock, entropy: Entropy) -> None:
         self._trees = trees
@@ -116,7 +133,7 @@ class Sessions:
         none."""
         if not session_id:
             raise PortError("session", "the build has no session to read files from", fault=Fault.INVALID)
-        session_id = session_id.partition(":")[2] or session_id
+        session_id = bare_id(session_id)
         with trio.move_on_after(ARRIVAL_S):
             while session_id not in self._here:
                 await self._arrived.wait()
@@ -127,8 +144,7 @@ class Sessions:
     async def named(self, build: Build, session_id: str) -> Session:
         """Return the session that a source names; the build's own for "". Raises Rejected(FORBIDDEN) if the client has
         not named it, and the errors of `get`."""
-        if session_id not in ("", build.session) and session_id not in build.named_sessions:
-            raise Rejected(Reason.FORBIDDEN, "only the client may name another session")
+        check_named(build, session_id)
         return await self.get(session_id or build.session)
 
     async def call(self, build: Build, method: str, request: bytes) -> bytes | None:
