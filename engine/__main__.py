@@ -17,6 +17,7 @@ from engine.config.reload import log_level
 from engine.daemon import doctor
 from engine.daemon.late_imports import postponing
 from engine.daemon.pidfile import pidfile
+from engine.daemon.privileges import assume_privileges
 from engine.printable import JsonFormatter, LineFormatter, printable
 
 logger = logging.getLogger("ishmael")
@@ -39,6 +40,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     try:
         config = options.load(given)
+        if not given.validate:
+            assume_privileges(config)
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return 1

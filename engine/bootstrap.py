@@ -26,7 +26,7 @@ from engine.aggregates.values.id_map import IdMap
 from engine.api.http.listener import serve_api
 from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
-from engine.config import proxies
+from engine.config import proxies, rootless
 from engine.config.daemon import ConfigError, DaemonConfig, split_host
 from engine.daemon import process, roots, systemd
 from engine.daemon.engine import Engine
@@ -69,8 +69,7 @@ from engine.reactors.host_profile import HostProfile
 
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
-
-if TYPE_CHECKING:
+    from engine.drivers.linux.network.uplink import Uplink
     from engine.drivers.ports.swarm import SwarmDrivers
 
 logger = logging.getLogger("ishmael")
@@ -86,10 +85,11 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     process.prepare_process()
     proxies.take_over(config, os.environ)
     first, tls = config, _tls(config)
-    requirements.check(firewall=config.iptables)
-    for line in requirements.advice():
-        logger.warning(line)
-    _check_cgroups(discover())
+    _check_requirements(config)
+    if not config.rootless:
+        for line in requirements.advice():
+            logger.warning(line)
+        _check_cgroups(discover())
     config = with_cgroup_driver(config, LinuxHost().facts())
     config, id_map = remapped(config)
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
@@ -159,7 +159,7 @@ async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
     """Compare the log of a stopped engine with the machine, and optionally repair the differences. Raises
     ConfigError."""
     process.prepare_process()
-    requirements.check(firewall=config.iptables)
+    _check_requirements(config)
     config = with_cgroup_driver(config, LinuxHost().facts())
     config, id_map = remapped(config)
     with explained(), _roots_held(config, id_map):
@@ -177,7 +177,7 @@ async def teardown(config: DaemonConfig) -> None:
 async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
     """Run an engine without sockets, for a command that works on its data. Raises ConfigError."""
     process.prepare_process()
-    requirements.check(firewall=config.iptables)
+    _check_requirements(config)
     config, id_map = remapped(with_cgroup_driver(config, LinuxHost().facts()))
     with explained(), _roots_held(config, id_map):
         driver = await storage_driver(config.data_root, config.storage_driver)
@@ -207,6 +207,21 @@ async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only:
         yield Engine(config, drivers, _host_profile(config, host, id_map), clock, entropy)
 
 
+def _check_requirements(config: DaemonConfig) -> None:
+    """A rootless engine may not read the host's firewall. Raises ConfigError."""
+    requirements.check(firewall=config.iptables and not config.rootless)
+    if uplink := _uplink(config):
+        uplink.program()
+
+
+def _uplink(config: DaemonConfig) -> Uplink | None:
+    if not config.rootless:
+        return None
+    from engine.drivers.linux.network.uplink import Uplink
+
+    return Uplink(config.exec_root, config.rootless_network)
+
+
 def _check_cgroups(facts: CgroupFacts) -> None:
     """Check that cgroups can be created; dockerd does not start without them either. Raises ConfigError."""
     if not facts.hierarchies and not facts.unified:
@@ -218,8 +233,10 @@ def _check_cgroups(facts: CgroupFacts) -> None:
 
 def with_cgroup_driver(config: DaemonConfig, facts: HostFacts) -> DaemonConfig:
     """Select systemd on a host with cgroup v2 and systemd, unless configured otherwise (RES-01). Raises ConfigError."""
-    suits = "systemd" if facts.cgroup_version == "2" and facts.systemd else "cgroupfs"
+    suits = "systemd" if facts.cgroup_version == "2" and facts.systemd else "none" if config.rootless else "cgroupfs"
     driver = config.cgroup_driver or suits
+    if config.rootless and driver == "cgroupfs":
+        raise ConfigError("exec-opt native.cgroupdriver=cgroupfs is not supported by a rootless engine")
     if driver == "systemd" and suits != driver:
         raise ConfigError("exec-opt native.cgroupdriver=systemd requires cgroup v2 and a host that runs systemd")
     try:
@@ -233,7 +250,7 @@ def _drivers(
     config: DaemonConfig, host: LinuxHost, logs: FileLogs, id_map: IdMap | None, *, read_only: bool = False
 ) -> Drivers:
     """Create all concrete drivers. They change nothing before `begin`, and read-only drivers never do."""
-    parser = apparmor.parser_of()
+    parser = apparmor.parser_of() if "apparmor" in host.security else None
     confinement = apparmor.AppArmor(parser) if parser else None
     runtime = LinuxRuntime(
         config.exec_root, config.data_root, confinement, log_drivers=LOG_DRIVERS, read_only=read_only
@@ -308,6 +325,7 @@ def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) 
             pool_size=0 if read_only else NetworkingOptions().pool_size,
         ),
         NETWORK_DRIVERS,
+        _uplink(config),
     )
 
 
@@ -325,7 +343,8 @@ def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -
 
 
 def _registry_policy(config: DaemonConfig) -> RegistryPolicy:
-    return RegistryPolicy(mirrors=config.registry_mirrors, insecure=config.insecure_registries)
+    policy = RegistryPolicy(mirrors=config.registry_mirrors, insecure=config.insecure_registries)
+    return replace(policy, certs_dir=f"{rootless.config_folder()}/docker/certs.d") if config.rootless else policy
 
 
 def remapped(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:

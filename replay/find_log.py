@@ -8,6 +8,8 @@ import os
 import socket
 from pathlib import Path
 
+from engine.config import rootless
+
 USUAL = Path("/var/lib/ishmael")
 CONFIGURATION = Path("/etc/ishmael/daemon.json")
 SOCKET = "unix:///var/run/docker.sock"
@@ -20,7 +22,8 @@ LOG = "events.db"
 
 def find_log() -> Path:
     """Return the path of `events.db`, by default below /var/lib/ishmael."""
-    for root in (_of_engine(os.environ.get("DOCKER_HOST") or SOCKET), _configured()):
+    own = [_configured(Path(rootless.config_file())), Path(rootless.data_root())] if os.geteuid() else []
+    for root in (_of_engine(os.environ.get("DOCKER_HOST") or SOCKET), *own, _configured(CONFIGURATION)):
         if root is not None and _is_there(root / LOG):
             return root / LOG
     return USUAL / LOG
@@ -28,7 +31,7 @@ def find_log() -> Path:
 
 def socket_of(log: Path) -> str:
     """Return the path of the socket of the engine that writes this log; "" if none of the usual ones is."""
-    for host in (os.environ.get("DOCKER_HOST") or SOCKET, BESIDE_DOCKER):
+    for host in (os.environ.get("DOCKER_HOST") or SOCKET, BESIDE_DOCKER, rootless.host()):
         root = _of_engine(host, PATIENT_S)
         if root is not None and (root / LOG).resolve() == log.resolve():
             return host.removeprefix("unix://")
@@ -58,9 +61,9 @@ def _of_engine(host: str, timeout_s: float = ANSWER_S) -> Path | None:
         return None
 
 
-def _configured() -> Path | None:
+def _configured(file: Path) -> Path | None:
     try:
-        return _root(json.loads(CONFIGURATION.read_text("utf-8")), "data-root")
+        return _root(json.loads(file.read_text("utf-8")), "data-root")
     except (OSError, ValueError, RecursionError):
         return None
 

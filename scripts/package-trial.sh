@@ -1,21 +1,82 @@
 #!/bin/bash
-# The life of a package in two guests with Debian 13 and systemd, which share a data root: `make guest-package`.
+# The life of a package in guests with Debian 13 and systemd: `make guest-package`. The first and the second share a data
+# root. The third has a running dockerd and an ordinary user.
 set -euo pipefail
 trial=$PWD/dist/trial
-answers() { curl -fsS --retry "$1" --retry-all-errors --retry-delay 2 -m 60 http://127.0.0.1:8080/passwd >/dev/null; }
+answers() { curl -fsS --retry "$1" --retry-all-errors --retry-delay 2 -m 60 http://127.0.0.1:"${2:-8080}"/passwd >/dev/null; }
 
 if [ $# = 0 ]; then
     rm -rf "$trial"
     for version in 1 2; do .venv/bin/python -m scripts.package deb --python 3.13 --version $version --output "$trial"; done
     .venv/bin/python -c "from tests.support.images import *; write_docker_archive('$trial/busybox.tar', 'busybox:latest')"
     mkfs.ext4 -q "$trial/data.img" 256M
-    for part in first second; do "$ENGINE_VM" run --timeout 3000 -- "$0" $part; done
+    # The guests have no network, so they borrow these programs and the libraries that they lack.
+    programs=$(command -v newuidmap newgidmap slirp4netns)
+    mkdir -p "$trial"/lent/usr/{bin,lib}
+    cp -p $programs "$trial/lent/usr/bin"
+    ldd $programs | awk '$2 == "=>" && /slirp|subid|glib/ {print $3}' | sort -u | xargs cp -t "$trial/lent/usr/lib"
+    (cd "$trial" && apt-get -o APT::Sandbox::User=root download -qq dbus-user-session && dpkg -x dbus-user*.deb lent)
+    for part in ${PARTS-first second third}; do "$ENGINE_VM" run --timeout 3000 -- "$0" $part; done
     exit
 fi
 
 set -x
 trap 'journalctl -u ishmael --no-pager | tail -40' ERR
 cp .tools/usr/bin/docker /usr/local/bin
+echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/trial
+web() { # the port, further options
+    docker load -q -i /tmp/busybox.tar
+    docker run -d --name web --stop-timeout 1 -p "$1:80" "${@:2}" busybox httpd -f -h /etc
+    answers 30 "$1"
+}
+
+if [ "$1" = third ]; then
+    install -m 644 "$trial/busybox.tar" /tmp
+    cp -an "$trial/lent/usr" /
+    cp -L .tools/usr/bin/{dockerd,containerd,containerd-shim-runc-v2,runc} .tools/usr/sbin/docker-proxy /usr/local/bin
+    systemd-run --unit containerd -p Type=notify -p TimeoutStartSec=900 containerd
+    systemd-run --unit docker -p Type=notify -p TimeoutStartSec=900 dockerd --containerd /run/containerd/containerd.sock
+    web 8081
+    dpkg -i "$trial"/ishmael_1*.deb
+    docker context create ishmael --docker host=unix:///run/ishmael.sock
+    DOCKER_CONTEXT=ishmael web 8082
+    grep '^iptables ' docs/operating.md | sh -e
+    docker -c ishmael run --rm --link web busybox sh -c 'wget -qO- $WEB_PORT_80_TCP_ADDR/passwd'
+    docker run --rm --link web busybox sh -c 'wget -qO- $WEB_PORT_80_TCP_ADDR/passwd'
+    ishmaeld doctor
+
+    useradd -m -u 1500 carol
+    loginctl enable-linger carol
+    systemctl start user@1500
+    carol() { setpriv --reuid carol --regid carol --init-groups --reset-env env -C / XDG_RUNTIME_DIR=/run/user/1500 "$@"; }
+    docker() { carol docker -H unix:///run/user/1500/docker.sock "$@"; }
+    set -E
+    trap 'journalctl _UID=1500 --no-pager | tail -40' ERR
+    carol systemctl --user enable --now ishmael
+    web 8080 --memory 64m --pids-limit 50
+    docker update --cpus 0.5 web
+    [ "$(docker exec web cat /sys/fs/cgroup/{memory,pids,cpu}.max | xargs)" = "67108864 50 50000 100000" ]
+    docker pause web
+    docker unpause web
+    docker run --rm busybox wget -qO- 10.0.2.15:8080/passwd
+    carol systemctl --user stop ishmael
+    carol ishmaeld --rootless & # from a shell, outside the delegated cgroups
+    answers 300
+    docker run --rm --network host --pids-limit 7 busybox grep -x 7 /sys/fs/cgroup/pids.max
+    docker stats --no-stream
+    kill "$(cat /run/user/1500/ishmael.pid)"
+    wait
+    carol ishmaeld teardown --rootless
+    [ "$(pgrep -cu carol 'httpd|slirp')" = 0 ]
+
+    dpkg -r ishmael
+    answers 0 8081
+    [ ! -e /sys/class/net/ish0 ]
+    command docker ps | grep web
+    echo "the package has passed beside Docker, and without root"
+    exit
+fi
+
 mkdir /var/lib/ishmael
 mount -o loop "$trial/data.img" /var/lib/ishmael
 dpkg -i "$trial"/ishmael_1*.deb
@@ -39,7 +100,7 @@ replay why shop-web-1
 before=$(docker inspect -f '{{.State.Pid}}' shop-web-1 shop-db-1)
 engine=$(systemctl show -P MainPID ishmael)
 set +x
-while [ ! -e /tmp/done ]; do docker volume create >/dev/null && echo api || echo lost; done >/tmp/api &
+while [ ! -e /tmp/done ]; do docker volume create >/dev/null && echo api || echo lost; sleep 1; done >/tmp/api &
 while [ ! -e /tmp/done ]; do answers 0 && echo web || echo lost; sleep 0.5; done >/tmp/web &
 set -x
 dpkg -i "$trial"/ishmael_2*.deb

@@ -29,6 +29,7 @@ FILES = {
     f"{HOME}/lifecycle": "deploy/lifecycle",
     "lib/systemd/system/ishmael.service": "deploy/ishmael.service",
     "lib/systemd/system/ishmael.socket": "deploy/ishmael.socket",
+    "lib/systemd/user/ishmael.service": "deploy/ishmael-user.service",
     "share/bash-completion/completions/ishmaeld": "deploy/ishmaeld.bash",
     "share/bash-completion/completions/replay": "replay/completion/replay.bash",
     "share/zsh/vendor-completions/_replay": "replay/completion/replay.zsh",

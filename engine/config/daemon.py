@@ -149,6 +149,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     no_new_privileges: bool = False
     seccomp_profile: str = "builtin"
     userns_remap: str = ""
+    rootless: bool = False
+    rootless_network: str = ""
     storage_driver: str = ""
     log_driver: str = "json-file"
     log_opts: Mapping[str, str] = {}
@@ -203,6 +205,7 @@ def validate(config: DaemonConfig) -> DaemonConfig:
         if not path.startswith("/"):
             raise ConfigError(f"not an absolute path: {path}")
     _validate_container_defaults(config)
+    _validate_rootless(config)
     _validate_labels(config.labels)
     offered_resources(config.node_generic_resources)
     for host in config.hosts:
@@ -223,6 +226,15 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     except Rejected as error:
         raise ConfigError(f"failed to set log opts: {error.message}") from error
     return config
+
+
+def _validate_rootless(config: DaemonConfig) -> None:
+    if config.rootless_network not in ("", "slirp4netns", "pasta"):
+        raise ConfigError(f"invalid rootless-network: {config.rootless_network}: use slirp4netns or pasta")
+    if config.rootless and config.userns_remap:
+        raise ConfigError("userns-remap is not supported by a rootless engine, which has a user namespace already")
+    if config.rootless and not config.userland_proxy:
+        raise ConfigError("a rootless engine cannot publish ports without userland-proxy")
 
 
 def _validate_container_defaults(config: DaemonConfig) -> None:

@@ -21,7 +21,7 @@ import msgspec
 
 from engine.aggregates.values.config import Ulimit
 from engine.api.http import versions
-from engine.config import authorization, builder
+from engine.config import authorization, builder, rootless
 from engine.config.daemon import (
     DEFAULT_CONFIG_FILE,
     DEFAULT_HOST,
@@ -191,6 +191,8 @@ OPTIONS: tuple[Option, ...] = (
     _have("no-new-privileges", Kind.BOOLEAN, "set no_new_privs by default"),
     _have("seccomp-profile", Kind.TEXT, "builtin, unconfined or a path"),
     _have("userns-remap", Kind.TEXT, "default or user[:group]: the containers' root is another user of the host"),
+    _have("rootless", Kind.BOOLEAN, "run as an ordinary user, with that user's paths; see docs/design/rootless.md"),
+    _have("rootless-network", Kind.TEXT, "slirp4netns or pasta; by default the first that is installed"),
     _have("storage-driver", Kind.TEXT, "overlay2, or vfs (whole copies) where it cannot be mounted", short="s"),
     _have("log-driver", Kind.TEXT, "default log driver"),
     _have("log-opt", Kind.MAP, "key=value of the default log driver", key="log-opts"),
@@ -279,7 +281,6 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no diagnostic server"),
     _refuse("nri-opts", Kind.OBJECT, {}, "there are no NRI plugins", also=({"enable": False}, {"enable": "false"})),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
-    _refuse("rootless", Kind.BOOLEAN, False, "the engine needs root"),
     _refuse("selinux-enabled", Kind.BOOLEAN, False, "containers get no SELinux labels"),
 )
 
@@ -326,7 +327,7 @@ def _merged(arguments: argparse.Namespace, text: str) -> DaemonConfig:
         return merge(_flags(arguments), text)
     except ConfigError as error:
         if text:
-            path = arguments.config_file
+            path = _path(arguments)
             raise ConfigError(f"unable to configure the daemon with file {path}: {error}") from error
         raise
 
@@ -345,16 +346,21 @@ def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:
         text = _file(arguments)
         has_text = bool(text.strip())
         if had_text and not has_text:
-            raise ConfigError(f"{arguments.config_file} is empty or missing; to remove all settings, write {{}} to it")
+            raise ConfigError(f"{_path(arguments)} is empty or missing; to remove all settings, write {{}} to it")
         had_text = has_text
         return _merged(arguments, text)
 
     return reread
 
 
+def _path(arguments: argparse.Namespace) -> Path:
+    is_users = arguments.config_file == DEFAULT_CONFIG_FILE and getattr(arguments, "rootless", False)
+    return Path(rootless.config_file() if is_users else arguments.config_file)
+
+
 def _file(arguments: argparse.Namespace) -> str:
     """Return the text of daemon.json; "" if there is none at the default path. Raises ConfigError."""
-    path = Path(arguments.config_file)
+    path = _path(arguments)
     try:
         data = path.read_bytes()
         return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
@@ -406,6 +412,8 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
                     _set(fields, option, source)
                 except ConfigError as error:
                     errors.append(str(error))
+    if fields.get("rootless"):
+        fields = rootless.defaults() | fields
     _complete_tls(fields)
     if fields.get("features", {}).get("cdi") is False:
         fields["cdi_spec_dirs"] = ()

@@ -19,6 +19,7 @@ import msgspec
 from engine.aggregates.values.drift import Outcome
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
+from engine.daemon.privileges import assume_privileges
 from engine.errors import PortError
 from engine.printable import printable, printable_json
 
@@ -53,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
     engine = command._action_groups[1]
     engine.title = "options that name the engine, as it was started with"
     for action in engine._group_actions:
-        if action.dest not in ("config_file", "host", "data-root", "exec-root"):
+        if action.dest not in ("config_file", "host", "data-root", "exec-root", "rootless"):
             action.help = argparse.SUPPRESS
     own = command.add_argument_group("options")
     own.add_argument("--repair", action="store_true", default=False, help="make the host as the log says")
@@ -66,6 +67,7 @@ def examine(config: DaemonConfig, *, repair: bool) -> tuple[Outcome, ...]:
     """Examine the engine with this configuration, whether it runs or not."""
     if not config.userns_remap and _runs(config.data_root):
         return _ask(config, repair=repair)
+    assume_privileges(config)
     import trio  # Imported late: asking a running engine needs neither trio nor the engine.
 
     from engine import bootstrap

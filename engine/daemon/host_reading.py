@@ -49,6 +49,7 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
 
 def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> HostTraits:
     major, minor = facts.kernel_version.split(".")[:2]
+    oom_score = int(Path("/proc/self/oom_score_adj").read_text())
     return HostTraits(
         machine=facts.machine,
         kernel=(int(major), int(minor)),
@@ -58,7 +59,9 @@ def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> Hos
         id_map=id_map,
         no_new_privileges=config.no_new_privileges,
         init=config.init,
-        oom_protected=int(Path("/proc/self/oom_score_adj").read_text()) < 0,
+        oom_protected=oom_score < 0,
+        oom_score_min=oom_score if config.rootless else -1000,
+        rootless=config.rootless,
         init_path=config.init_path or _init_path(),
         cgroup_driver=config.cgroup_driver,
         cgroup_parent=config.cgroup_parent,

@@ -18,6 +18,7 @@ from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import roots
 from engine.daemon.doctor import unix_socket
+from engine.daemon.privileges import assume_privileges
 from engine.daemon.restore import restore
 from engine.eventlog.salvage import salvage
 from engine.migration.importer import import_docker
@@ -39,6 +40,7 @@ def run(name: str, arguments: list[str]) -> None:
     """Raises ConfigError."""
     given = _parser(name).parse_args(arguments)
     config = options.load(given)
+    assume_privileges(config)
     if name == "import-docker":
         import_docker(Path(given.root), unix_socket(config))
     elif name == "restore":

@@ -28,6 +28,8 @@ class DeviceNode(msgspec.Struct, frozen=True, kw_only=True):
     uid: int = 0
     gid: int = 0
     access: str = "rwm"
+    source: str = ""
+    """Its path on the host."""
 
 
 DEFAULT_DEVICE_RULES: tuple[tuple[str, int | None, int | None, str], ...] = (

@@ -24,7 +24,7 @@ from engine.aggregates.values.security import (
     security_option,
 )
 from engine.aggregates.values.sysctls import dotted
-from engine.oci import resources, seccomp
+from engine.oci import resources, rootless, seccomp
 from engine.oci.resources import DeviceNode
 
 OCI_VERSION = "1.0.2"
@@ -42,8 +42,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Shared(msgspec.Struct, frozen=True, kw_only=True):
-    """Namespaces of other containers to join: paths under /proc, or "". shm: the IPC donor's /dev/shm. host_network:
-    use the host's network namespace."""
+    """Namespaces of other containers to join: paths under /proc, or "". shm: the IPC donor's /dev/shm. host_network,
+    host_pids, host_ipc: stay in the host's namespace."""
 
     user: str = ""
     pid: str = ""
@@ -51,6 +51,8 @@ class Shared(msgspec.Struct, frozen=True, kw_only=True):
     network: str = ""
     shm: str = ""
     host_network: bool = False
+    host_pids: bool = False
+    host_ipc: bool = False
 
 
 RECURSIVE_READ_ONLY = (5, 12)
@@ -77,6 +79,9 @@ class HostTraits(msgspec.Struct, frozen=True, kw_only=True):
     ulimits: tuple[Ulimit, ...] = ()
     oom_protected: bool = False
     """The engine has a negative OOM score, which containers must not inherit."""
+    oom_score_min: int = -1000
+    """Only the host's root may lower a score."""
+    rootless: bool = False
 
 
 class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +115,8 @@ def build_spec(given: SpecInput) -> dict[str, Any]:
     }
     if host.annotations:
         spec["annotations"] = dict(host.annotations)
+    if given.traits.rootless:
+        rootless.adapt(spec, given.devices, cgroups=given.traits.cgroup_driver != "none")
     return spec
 
 
@@ -145,7 +152,7 @@ def process(given: SpecInput, capability_names: Sequence[str]) -> dict[str, obje
         "rlimits": rlimits(host.ulimits or (), given.traits.ulimits),
     }
     if host.oom_score_adj or given.traits.oom_protected:
-        document["oomScoreAdj"] = host.oom_score_adj
+        document["oomScoreAdj"] = max(host.oom_score_adj, given.traits.oom_score_min)
     if given.traits.apparmor:
         document["apparmorProfile"] = apparmor_profile(host)
     return document
@@ -338,7 +345,8 @@ def cgroup_path(given: SpecInput) -> str:
     """Return a path, or for systemd runc's form `slice:prefix:name` (RES-01)."""
     parent = given.host.cgroup_parent or given.traits.cgroup_parent
     if given.traits.cgroup_driver == "systemd":
-        return f"{parent or 'system.slice'}:docker:{given.container_id}"
+        usual = "user.slice" if given.traits.rootless else "system.slice"
+        return f"{parent or usual}:docker:{given.container_id}"
     parent = parent or "/docker"
     return f"{parent.rstrip('/')}/{given.container_id}"
 
@@ -353,9 +361,9 @@ def namespaces(given: SpecInput) -> list[dict[str, str]]:
         found.append({"type": "uts"})
     if not shared.host_network:
         found.append(_namespace("network", shared.network))
-    if host.pid_mode != "host":
+    if host.pid_mode != "host" and not shared.host_pids:
         found.append(_namespace("pid", shared.pid))
-    if host.ipc_mode != "host":
+    if host.ipc_mode != "host" and not shared.host_ipc:
         found.append(_namespace("ipc", shared.ipc))
     if host.cgroupns_mode == "private":
         found.append({"type": "cgroup"})

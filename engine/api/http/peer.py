@@ -12,6 +12,7 @@ import struct
 from collections.abc import Iterable
 from typing import Any
 
+from engine.config import rootless
 from engine.printable import printable
 
 SO_PEERGROUPS = 59
@@ -56,8 +57,9 @@ class Peer:
         return self._actor
 
     def _describe(self) -> str:
-        words = [f"uid={self.uid}", f"gid={self.gid}", f"pid={self.pid}"]
-        if name := user_name(self.uid):
+        uid, gid = (self.uid == 0 and rootless.owner()) or (self.uid, self.gid)
+        words = [f"uid={uid}", f"gid={gid}", f"pid={self.pid}"]
+        if name := user_name(uid):
             words.append(f"user={name}")
         with contextlib.suppress(OSError, ValueError):
             login = int(_read(f"/proc/{self.pid}/loginuid"))

@@ -30,7 +30,7 @@ def blueprint(context: ApiContext) -> Blueprint:
             reference=tag_reference(query.text("repo"), query.text("tag")),
             author=query.text("author"),
             comment=query.text("comment"),
-            pause=query.flag("pause", default=True) if query.text("pause") else True,
+            pause=context.config.cgroup_driver != "none" and (not query.text("pause") or query.flag("pause")),
             changes=query.all("changes"),
             config=config if config != ContainerConfig() else None,
         )

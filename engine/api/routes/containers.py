@@ -312,6 +312,8 @@ class Verbs:
     async def freeze(
         self, verb: type[c.PauseContainer | c.UnpauseContainer], state: ContainerState, query: Query, cause: Cause
     ) -> None:
+        if self._context.config.cgroup_driver == "none":
+            raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine without cgroups cannot pause containers")
         state = await at_rest(self._context, state.container_id, freezing=True)
         failures = state.freeze_failures
         await self._execute((verb(container_id=state.container_id, at=self._context.clock.now_ns()),), cause)

@@ -38,11 +38,13 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.post("/swarm/init")
     async def init() -> Response:
+        _check_not_rootless(context)
         body = await decode_body(request, shapes.InitBody)
         return json_response(await swarm_of(context).init(shapes.init_request(body), cause_of(request)))
 
     @routes.post("/swarm/join")
     async def join() -> Response:
+        _check_not_rootless(context)
         body = await decode_body(request, shapes.JoinBody)
         await swarm_of(context).join(shapes.join_request(body), cause_of(request))
         return empty(200)
@@ -117,3 +119,8 @@ def _flag(query: Query, name: str) -> bool:
     if text and text not in _FALSE:
         raise Rejected(Reason.INVALID, f"invalid value for {name}: {text}")
     return False
+
+
+def _check_not_rootless(context: ApiContext) -> None:
+    if context.config.rootless:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine cannot be part of a swarm: its tunnels need root")

@@ -192,7 +192,8 @@ def driver_status(facts: InfoFacts) -> list[tuple[str, str]] | None:
     """Return the lines that `docker info` prints below the storage driver."""
     if facts.config.storage_driver != "overlay2":
         return None
-    return [("Backing Filesystem", facts.file_system), ("Supports d_type", "true"), ("userxattr", "false")]
+    userxattr = str(facts.config.rootless).lower()
+    return [("Backing Filesystem", facts.file_system), ("Supports d_type", "true"), ("userxattr", userxattr)]
 
 
 def security_options(facts: InfoFacts) -> list[str]:
@@ -204,6 +205,8 @@ def security_options(facts: InfoFacts) -> list[str]:
         options.append(f"name=seccomp,profile={facts.config.seccomp_profile}")
     if facts.config.userns_remap:
         options.append("name=userns")
+    if facts.config.rootless:
+        options.append("name=rootless")
     if "cgroupns" in facts.host.security:
         options.append("name=cgroupns")
     if facts.config.no_new_privileges:
@@ -242,7 +245,10 @@ def warnings(facts: InfoFacts) -> list[str]:
     ):
         missing.append((limit, f"No io.max ({word}) support" if unified else f"No blkio throttle.{file} support"))
     found = [f"WARNING: {words}" for words in facts.damage]
-    found += [f"WARNING: {words}" for limit, words in missing if limit not in facts.host.limits]
+    if facts.config.cgroup_driver == "none":
+        found.append("WARNING: Running in rootless-mode without cgroups. They need cgroup v2 and systemd's user bus.")
+    else:
+        found += [f"WARNING: {words}" for limit, words in missing if limit not in facts.host.limits]
     if not unified:
         found.append(V1_IS_OLD)
     if not facts.host.ip_forwarding:

@@ -40,10 +40,10 @@ class LinuxHostDevices:
             nodes = _walk(path_on_host)
             if not nodes:
                 raise _not_a_device(path_on_host)
-            return tuple(_node(node, inside + path[len(path_on_host) :], access) for path, node in nodes)
+            return tuple(_node(node, path, inside + path[len(path_on_host) :], access) for path, node in nodes)
         if not _is_device(found.st_mode):
             raise _not_a_device(path_on_host)
-        return (_node(found, inside, access),)
+        return (_node(found, path_on_host, inside, access),)
 
     async def numbers(self, path: str) -> tuple[int, int]:
         """Return (major, minor) of the device of a block I/O limit. Raises PortError with the words of moby's stat."""
@@ -59,7 +59,7 @@ class LinuxHostDevices:
         return await trio.to_thread.run_sync(_specifications, existing) if existing else ([], [])
 
     async def all(self) -> tuple[DeviceNode, ...]:
-        return tuple(_node(node, path, "rwm") for path, node in _walk("/dev"))
+        return tuple(_node(node, path, path, "rwm") for path, node in _walk("/dev"))
 
 
 def _walk(folder: str) -> list[tuple[str, os.stat_result]]:
@@ -81,8 +81,9 @@ def _is_device(mode: int) -> bool:
     return stat.S_ISCHR(mode) or stat.S_ISBLK(mode)
 
 
-def _node(node: os.stat_result, path: str, access: str) -> DeviceNode:
+def _node(node: os.stat_result, source: str, path: str, access: str) -> DeviceNode:
     return DeviceNode(
+        source=source,
         path=path,
         kind="b" if stat.S_ISBLK(node.st_mode) else "c",
         major=os.major(node.st_rdev),

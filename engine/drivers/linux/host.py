@@ -11,7 +11,9 @@ import re
 from pathlib import Path
 
 from engine.aggregates.values.cpusets import numbers
+from engine.config import rootless
 from engine.drivers.linux import apparmor
+from engine.drivers.linux.runtime.host import delegated_cgroup
 from engine.drivers.ports.host import HostFacts
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "ppc64le": "ppc64le", "s390x": "s390x"}
@@ -66,6 +68,7 @@ class LinuxHost:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
+        self._rootless = rootless.owner() is not None
 
     def facts(self) -> HostFacts:
         name = os.uname()
@@ -83,9 +86,9 @@ class LinuxHost:
             controllers=self._controllers,
             limits=self._limits,
             mems=self._mems(),
-            systemd=(self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
+            systemd=self._groups is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
             security=self.security,
-            ip_forwarding=self._read("proc/sys/net/ipv4/ip_forward") == "1",
+            ip_forwarding=self._rootless or self._read("proc/sys/net/ipv4/ip_forward") == "1",
             open_files=len(os.listdir("/proc/self/fd")),
             boot_id=self._read("proc/sys/kernel/random/boot_id"),
         )
@@ -134,9 +137,18 @@ class LinuxHost:
         return (self._root / "sys/fs/cgroup/cgroup.controllers").exists()
 
     @functools.cached_property
+    def _groups(self) -> Path | None:
+        """The top of the cgroups that the engine may use; None if it has none."""
+        if not self._rootless:
+            return self._root / "sys/fs/cgroup"
+        return Path(delegated) if (delegated := delegated_cgroup()) else None
+
+    @functools.cached_property
     def _controllers(self) -> frozenset[str]:
+        if self._groups is None:
+            return frozenset()
         if self._unified:
-            return frozenset(self._read("sys/fs/cgroup/cgroup.controllers").split())
+            return frozenset((self._groups / "cgroup.controllers").read_text().split())
         rows = [line.split() for line in self._read("proc/cgroups").splitlines() if not line.startswith("#")]
         enabled = [row[0] for row in rows if row[3] == "1"]
         return frozenset(name for name in enabled if (self._root / "sys/fs/cgroup" / name).is_dir())
@@ -144,7 +156,9 @@ class LinuxHost:
     @functools.cached_property
     def _limits(self) -> frozenset[str]:
         """Return the limits that work. Checks the files to which they would be written."""
-        groups = self._root / "sys/fs/cgroup"
+        groups = self._groups
+        if groups is None:
+            return frozenset()
         if self._unified:
             # The root cgroup does not have these files. Every other one has those that the kernel was built with.
             children = [entry for entry in groups.iterdir() if entry.is_dir()]
@@ -168,7 +182,7 @@ class LinuxHost:
         offered = set()
         if (self._root / "proc/sys/kernel/seccomp").is_dir():
             offered.add("seccomp")
-        if apparmor.parser_of(self._root):
+        if not self._rootless and apparmor.parser_of(self._root):
             offered.add("apparmor")
         if (self._root / "proc/self/ns/cgroup").exists():
             offered.add("cgroupns")

@@ -45,6 +45,7 @@ class LinuxMountInspector:
         wanted = {places[name]: name for name in ledger.mounted if name in places}
         # The start itself unmounts what no container uses any more, without reporting it.
         allowed = {place for name, place in places.items() if ledger.recovering or name in ledger.in_use}
+        allowed.add(f"{os.path.realpath(self._exec_root)}/network")  # see network/uplink.py
         missing = [
             Difference(kind=MOUNT, deviation=Deviation.MISSING, subject=place, owner=name)
             for place, name in wanted.items()

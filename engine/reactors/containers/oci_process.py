@@ -153,8 +153,19 @@ class Processes:
             ipc=f"/proc/{ipc.pid}/ns/ipc" if ipc else "",
             shm=f"/proc/{ipc.pid}/root/dev/shm" if ipc else "",
             network=sandboxing.path,
-            host_network=sandboxing.host,
+            host_network=sandboxing.host or self._inherits_hosts(state, Kind.NETWORK),
+            host_pids=self._inherits_hosts(state, Kind.PID),
+            host_ipc=self._inherits_hosts(state, Kind.IPC),
         )
+
+    def _inherits_hosts(self, state: ContainerState, kind: Kind) -> bool:
+        """Whether the donor is in the host's namespace, in which a rootless engine may stay but which it may not
+        join."""
+        donor = self.donor(state, kind) if self._traits.rootless else None
+        if donor is None:
+            return False
+        host = donor.host
+        return {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}[kind] == "host"
 
     async def _nodes(self, state: ContainerState) -> tuple[DeviceNode, ...]:
         """Return the requested devices; privileged containers also get all devices of the host."""
@@ -191,7 +202,7 @@ class Processes:
             "rlimits": oci.rlimits(state.host.ulimits or (), self._traits.ulimits),
         }
         if state.host.oom_score_adj or self._traits.oom_protected:
-            process["oomScoreAdj"] = state.host.oom_score_adj
+            process["oomScoreAdj"] = max(state.host.oom_score_adj, self._traits.oom_score_min)
         if self._traits.apparmor:
             process["apparmorProfile"] = apparmor_profile(state.host)
         return process

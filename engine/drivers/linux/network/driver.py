@@ -16,6 +16,7 @@ from engine.drivers.linux.network.state import Kernel, NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 
 if TYPE_CHECKING:
+    from engine.drivers.linux.network.uplink import Uplink
     from engine.drivers.ports.swarm import Overlays
 
 _DEFAULTS = NetworkingOptions()
@@ -23,10 +24,15 @@ _DEFAULTS = NetworkingOptions()
 
 class LinuxNetworking:
     """Implements the network's ports with one kernel. No I/O before `run`. drivers: the available ones, besides
-    bridge."""
+    bridge. uplink: of a rootless engine."""
 
-    def __init__(self, options: NetworkingOptions = _DEFAULTS, drivers: Sequence[LinkDriver] = NETWORK_DRIVERS) -> None:
-        self._kernel = Kernel(options, drivers)
+    def __init__(
+        self,
+        options: NetworkingOptions = _DEFAULTS,
+        drivers: Sequence[LinkDriver] = NETWORK_DRIVERS,
+        uplink: Uplink | None = None,
+    ) -> None:
+        self._kernel = Kernel(options, drivers, uplink)
         self.networks = LinuxNetworks(self._kernel)
         self.sandboxes = LinuxSandboxes(self._kernel)
         self.resolver = LinuxResolver(self._kernel)

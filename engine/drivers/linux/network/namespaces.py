@@ -62,9 +62,9 @@ class NamespaceThread:
         self._jobs: queue.SimpleQueue[_Job[Any] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def start(self) -> None:
-        """Start the thread, which inherits the caller's network namespace as its home."""
-        self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+    def start(self, netns_fd: int = -1) -> None:
+        """Start the thread. netns_fd: its home, which it closes at its end; by default the caller's namespace."""
+        self._thread = threading.Thread(target=self._work, args=(netns_fd,), name=self._name, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -87,8 +87,11 @@ class NamespaceThread:
         result: T = job.result.unwrap()
         return result
 
-    def _work(self) -> None:
-        home = open_current()
+    def _work(self, home: int) -> None:
+        if home < 0:
+            home = open_current()
+        else:
+            _set_namespace(home)
         try:
             while (job := self._jobs.get()) is not None:
                 job.result = outcome.capture(self._enter_and_call, job, home)

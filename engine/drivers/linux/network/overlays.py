@@ -53,7 +53,7 @@ class LinuxOverlays:
         """Those of the host. A node behind NAT advertises another."""
         self._hairpins: set[str] = set()
         self._wire: WireGuardLink | None = None
-        self._relays = Relays()
+        self._relays = Relays(kernel.socket_to_containers)
         self._relayed: dict[str, tuple[Reservation, trio.CancelScope]] = {}
 
     async def use_key(self, private_key: bytes) -> bytes:

@@ -68,7 +68,7 @@ class LinuxSandboxes:
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
-        self._relays = Relays()
+        self._relays = Relays(kernel.socket_to_containers)
         self._opened: dict[ContainerID, ReadySandbox] = {}
         self._held: dict[tuple[ContainerID, str], _Held] = {}
 
@@ -218,7 +218,8 @@ class LinuxSandboxes:
 
     def _is_relayed(self, join: Join, port: PublishedPort) -> bool:
         options = self._kernel.options
-        return options.relays and not join.network.internal and (not options.firewall or needs_relay(join, port))
+        has_dnat = options.firewall and self._kernel.uplink is None
+        return options.relays and not join.network.internal and (not has_dnat or needs_relay(join, port))
 
     def _let_go(self, container_id: ContainerID, join: Join) -> None:
         held = self._held.pop((container_id, join.endpoint.endpoint_id), None)

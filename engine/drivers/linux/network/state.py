@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Sequence
-from typing import TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 import trio
@@ -26,6 +27,9 @@ from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
 from engine.drivers.ports.network import Join
 from engine.errors import Fault, PortError
+
+if TYPE_CHECKING:
+    from engine.drivers.linux.network.uplink import Uplink
 
 T = TypeVar("T")
 
@@ -61,7 +65,11 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
 class Kernel:
     """The host side. `route`, `firewall` and `deletions` may only be used on the link thread."""
 
-    def __init__(self, options: NetworkingOptions, drivers: Sequence[LinkDriver] = ()) -> None:
+    def __init__(
+        self, options: NetworkingOptions, drivers: Sequence[LinkDriver] = (), uplink: Uplink | None = None
+    ) -> None:
+        self.uplink = uplink
+        """If there is one, the threads are at home in its namespace, and only the event loop in the host's."""
         self.options = options
         self.link_drivers = {driver.record.name: driver for driver in drivers}
         self.links = NamespaceThread("network-links")
@@ -99,6 +107,11 @@ class Kernel:
         """Whether a container gets an interface on the network."""
         return join.network.driver in BRIDGED or join.network.driver in self.link_drivers
 
+    async def socket_to_containers(self, family: int, kind: int) -> trio.socket.SocketType:
+        """Return a new socket from which the bridges can be reached."""
+        make = partial(socket.socket, family, kind)
+        return trio.socket.from_stdlib_socket(await self.names.call(make) if self.uplink else make())
+
     async def pool_settled(self) -> None:
         """Wait until the sandboxes that the pool was creating at the call are in it."""
         await self._pool_thread.call(lambda: None)
@@ -107,9 +120,8 @@ class Kernel:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Open everything, write the base rules, and keep the pool full until cancelled. Call it from a thread in the
         engine's namespace."""
-        self.links.start()
-        self._pool_thread.start()
-        self.names.start()
+        for thread in (self.links, self._pool_thread, self.names):
+            thread.start(self.uplink.open() if self.uplink else -1)
         try:
             await self.links.call(self._open)
             self._pool = SandboxPool(
@@ -122,6 +134,10 @@ class Kernel:
             async with trio.open_nursery() as nursery:
                 self.nursery = nursery
                 run_forever(nursery, "network-pool", self._pool.run)
+                if self.uplink is not None:
+                    tried = trio.Event()
+                    run_forever(nursery, "network-uplink", partial(self.uplink.run, self.names, tried))
+                    await tried.wait()
                 task_status.started()
         finally:
             self.nursery = None
@@ -134,6 +150,8 @@ class Kernel:
     def _open(self) -> None:
         self.ipv6 = os.path.exists("/proc/sys/net/ipv6/conf/default")
         self.pool_sysctls = {**POOL_SYSCTLS, **(_DISABLE_IPV6 if self.ipv6 else {})}
+        if self.uplink is not None:
+            self.pool_sysctls["net.ipv4.ping_group_range"] = "0 65535"  # the kernel refuses groups that are not mapped
         if self.options.engine_id:
             self._announcement = marks.announce(self.options.engine_id)
         self._route = netlink.open_socket(netlink.ROUTE)

@@ -11,6 +11,7 @@ import contextlib
 import ipaddress
 import resource
 import socket
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -22,26 +23,31 @@ from engine.drivers.linux.network.connections import Place, Places, serve_connec
 _CHUNK_BYTES = 65536
 _UDP_IDLE_S = 90
 """The same as moby's UDPConnTrackTimeout."""
+OpenSocket = Callable[[int, int], Awaitable[trio.socket.SocketType]]
+"""By family and kind."""
+Connect = Callable[[], Awaitable[trio.socket.SocketType]]
 
 
 class Relays:
     """The common part of all relays of an engine: the limit of their connections."""
 
-    def __init__(self) -> None:
+    def __init__(self, open_socket: OpenSocket) -> None:
+        self._open_socket = open_socket
         self._places = Places(_connections_max())
         self._bulkhead = Bulkhead("port relay")
 
     async def run(self, scope: trio.CancelScope, bound: socket.socket, target: tuple[str, int]) -> None:
         """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed."""
         served = trio.socket.from_stdlib_socket(bound)
+        connect = partial(_connected, self._open_socket, served.type, target)
 
         async def serve(client: trio.SocketStream, place: Place) -> None:
             with contextlib.suppress(OSError, trio.BrokenResourceError):
-                await _join_streams(client, target, place)
+                await _join_streams(client, connect, place)
 
         with scope:
             if served.type == socket.SOCK_DGRAM:
-                await self._bulkhead.keep_up(partial(_serve_udp, served, target, self._places, self._bulkhead))
+                await self._bulkhead.keep_up(partial(_serve_udp, served, connect, self._places, self._bulkhead))
             elif served.proto in (0, socket.IPPROTO_TCP):
                 await serve_connections(trio.SocketListener(served), serve, self._places, self._bulkhead)
 
@@ -51,8 +57,8 @@ def _connections_max() -> int:
     return max(resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4, 16)
 
 
-async def _join_streams(client: trio.SocketStream, target: tuple[str, int], place: Place) -> None:
-    upstream = trio.SocketStream(await _connected(socket.SOCK_STREAM, target))
+async def _join_streams(client: trio.SocketStream, connect: Connect, place: Place) -> None:
+    upstream = trio.SocketStream(await connect())
     async with client, upstream, trio.open_nursery() as nursery:
         nursery.start_soon(_copy, client, upstream, place)
         nursery.start_soon(_copy, upstream, client, place)
@@ -80,9 +86,7 @@ class _UdpClient:
         self.place: Place | None = None
 
 
-async def _serve_udp(
-    listener: trio.socket.SocketType, target: tuple[str, int], places: Places, bulkhead: Bulkhead
-) -> None:
+async def _serve_udp(listener: trio.socket.SocketType, connect: Connect, places: Places, bulkhead: Bulkhead) -> None:
     clients: dict[tuple[object, ...], _UdpClient] = {}
 
     async def answer(client: _UdpClient) -> None:
@@ -102,7 +106,7 @@ async def _serve_udp(
             client = clients.get(address)
             if client is None:
                 try:
-                    client = clients[address] = _UdpClient(address, await _connected(socket.SOCK_DGRAM, target))
+                    client = clients[address] = _UdpClient(address, await connect())
                 except OSError as error:
                     if error.errno in SHORT_OF_DESCRIPTORS:
                         places.free_one()
@@ -122,9 +126,9 @@ async def _answer_udp(listener: trio.socket.SocketType, client: _UdpClient) -> N
             await listener.sendto(data, client.address)
 
 
-async def _connected(kind: int, target: tuple[str, int]) -> trio.socket.SocketType:
+async def _connected(open_socket: OpenSocket, kind: int, target: tuple[str, int]) -> trio.socket.SocketType:
     family = socket.AF_INET if ipaddress.ip_address(target[0]).version == 4 else socket.AF_INET6
-    opened = trio.socket.socket(family, kind)
+    opened = await open_socket(family, kind)
     try:
         await opened.connect(target)
     except BaseException:

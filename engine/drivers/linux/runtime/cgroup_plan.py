@@ -58,8 +58,8 @@ def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, mad
         "join": join,
         "writes": writes,
         "into": facts.unified + path if facts.unified else "",
-        "oom": oom,
-        "device_program": compile_rules(rules) if facts.version == 2 else b"",
+        "oom": oom if facts.has_cgroups else "",
+        "device_program": compile_rules(rules) if facts.version == 2 and not facts.rootless else b"",
     }
 
 

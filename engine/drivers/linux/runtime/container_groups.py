@@ -80,6 +80,8 @@ class ContainerGroups:
 
     async def update(self, container_id: str, resources: Mapping[str, Any]) -> None:
         """Apply new limits (`linux.resources` of an OCI spec), all or none. Raises as `set_frozen`."""
+        if not self.facts.has_cgroups:
+            return  # the rules have discarded all limits, with warnings
         path = self.path(container_id)
         scope = scope_plan.Scope.at(path)
         if scope is not None:

@@ -240,7 +240,9 @@ class LinuxRuntime:
         resources = scope_plan.complete(scope_plan.rounded(linux.get("resources") or {}))
         rules = cgroup_plan.device_rules(resources.get("devices") or ())
         devices = scope_plan.device_properties(rules, scope_plan.device_names(_read("/proc/devices")))
-        properties = scope_plan.properties(resources, self.facts.block_weight) + devices
+        properties = scope_plan.properties(resources, self.facts.block_weight) + (
+            [] if self.facts.rootless else devices
+        )
         pid: int = await self._ask("hold")
         try:
             description = f"container {launch.container_id}"
@@ -294,6 +296,10 @@ class LinuxRuntime:
     def cgroup_of(self, container_id: str) -> str:
         """Return the path of a container's cgroup below every root."""
         return self._groups.path(container_id)
+
+    def pid_of(self, container_id: str) -> int:
+        """Return the pid of a container's first process; 0 if it does not run."""
+        return next((pid for key, pid in self._running.items() if key[0] == container_id and not key[2]), 0)
 
     async def freeze(self, container_id: str) -> None:
         await self._groups.set_frozen(container_id, frozen=True)

@@ -10,6 +10,8 @@ import platform
 
 import msgspec
 
+from engine.config import rootless
+
 _CONTROLLERS = {"cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "hugetlb", "net_cls",
                 "net_prio", "perf_event", "rdma", "misc"}  # fmt: skip
 
@@ -38,6 +40,12 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     capabilities: int = 41
     kernel: tuple[int, int] = (5, 12)
     machine: str = "x86_64"
+    rootless: bool = False
+    """Then `unified` is the cgroup that is delegated to the user, if there is one, and devices have no rules."""
+
+    @property
+    def has_cgroups(self) -> bool:
+        return bool(self.unified or self.hierarchies)
 
     def mountpoint(self, controller: str) -> str:
         """Return the mount point of a v1 controller; "" if the host has none."""
@@ -59,6 +67,8 @@ def discover() -> HostFacts:
                 unified = point
             elif fstype == "cgroup" and all(point != h.mountpoint for h in hierarchies):
                 hierarchies.append(_hierarchy(point, options))
+    if is_rootless := rootless.owner() is not None:
+        unified, hierarchies = delegated_cgroup(), []
     version = 1 if any(h.controllers for h in hierarchies) else 2
     controllers = {c for h in hierarchies for c in h.controllers}
     if version == 2 and unified:
@@ -75,7 +85,22 @@ def discover() -> HostFacts:
         capabilities=_last_capability() + 1,
         kernel=(int(major), int("".join(c for c in minor if c.isdigit()) or 0)),
         machine=os.uname().machine,
+        rootless=is_rootless,
     )
+
+
+def user_manager() -> str:
+    """Return the cgroup of this user's own systemd; "" if there is none with cgroup v2 and a bus."""
+    uid = rootless.user_id()
+    path = f"/sys/fs/cgroup/user.slice/user-{uid}.slice/user@{uid}.service"
+    return path if os.access(path, os.W_OK) and os.path.exists(f"{rootless.runtime_folder()}/bus") else ""
+
+
+def delegated_cgroup() -> str:
+    """Return `user_manager` if this process is below it, and so may put children there; otherwise ""."""
+    path = user_manager()
+    with open("/proc/self/cgroup") as own:
+        return path if f"0::{path.removeprefix('/sys/fs/cgroup')}/" in own.read() else ""
 
 
 def _hierarchy(point: str, options: str) -> Hierarchy:

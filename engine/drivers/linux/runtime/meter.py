@@ -6,6 +6,7 @@ again stay open, and one thread reads all containers in one pass.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 import time
@@ -15,6 +16,7 @@ import trio
 
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts
+from engine.drivers.linux.runtime.supervisor.kernel import status_fields
 from engine.drivers.ports.runtime import Sample
 
 NETWORK_COLUMNS = (
@@ -69,6 +71,11 @@ class LinuxMeter:
             return 0
 
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
+        if not self._runtime.facts.has_cgroups:
+            found = {key: (await self.processes(key), pid) for key, pid in pids.items()}
+            return await trio.to_thread.run_sync(
+                lambda: {key: _sum_of(*each) for key, each in found.items() if each[0]}, limiter=self._limiter
+            )
         paths = {container_id: self._runtime.cgroup_of(container_id) for container_id in pids}
         return await trio.to_thread.run_sync(self._samples, pids, paths, again, limiter=self._limiter)
 
@@ -104,6 +111,8 @@ class LinuxMeter:
 
     async def processes(self, container_id: str) -> tuple[int, ...]:
         facts, path = self._runtime.facts, self._runtime.cgroup_of(container_id)
+        if not facts.has_cgroups:
+            return await trio.to_thread.run_sync(_beside, self._runtime.pid_of(container_id), limiter=self._limiter)
         root = facts.mountpoint("pids") or facts.mountpoint("memory") or facts.unified
         return await trio.to_thread.run_sync(members, root + path, limiter=self._limiter)
 
@@ -118,6 +127,35 @@ def members(directory: str) -> tuple[int, ...]:
         except OSError:
             continue
     return tuple(sorted(found))
+
+
+def _beside(first: int) -> tuple[int, ...]:
+    """Return the processes of a container without a cgroup: those in the mount namespace of its first process."""
+    namespaces = {}
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            namespaces[int(name)] = os.readlink(f"/proc/{name}/ns/mnt")
+    return tuple(sorted(pid for pid, each in namespaces.items() if each == namespaces.get(first)))
+
+
+def _sum_of(processes: tuple[int, ...], pid: int) -> Sample:
+    """Measure a container without a cgroup. Shared memory counts once for each process. Source: proc_pid_stat(5)."""
+    rows = list(filter(None, map(status_fields, processes)))
+
+    def total(*columns: int) -> int:
+        return sum(int(row[column]) for row in rows for column in columns)
+
+    user_ns, system_ns = total(14, 16) * TICK_NS, total(15, 17) * TICK_NS
+    return Sample(
+        read_at_ns=time.time_ns(),
+        cpu_total_ns=user_ns + system_ns,
+        cpu_user_ns=user_ns,
+        cpu_system_ns=system_ns,
+        memory_usage=total(24) * os.sysconf("SC_PAGE_SIZE"),
+        memory_limit=_memory_of_host(),
+        pids_current=total(20),
+        networks=networks(pid),
+    )
 
 
 class Gauge:

@@ -113,7 +113,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "propagation": PROPAGATION[propagation or "rslave"],
         "root_propagation": PROPAGATION[propagation] if propagation else 0,
         "mounts": mounts,
-        "devices": None if _brings_devices(mounts) else devices(linux),
+        "devices": None if _brings_devices(mounts) else [] if facts.rootless else devices(linux),
         "readonly": bool((spec.get("root") or {}).get("readonly")),
         "masked_paths": list(linux.get("maskedPaths") or ()),
         "readonly_paths": list(linux.get("readonlyPaths") or ()),

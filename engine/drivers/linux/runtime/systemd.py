@@ -2,7 +2,7 @@
 
 Owns the calls, and waiting for the jobs that they start. scope_plan.py converts limits to properties. Each call opens a
 new connection, because calls are rare and an old connection could have broken. Uses the system bus, or systemd's own
-socket if the host has no bus.
+socket if the host has no bus. A rootless engine uses its user's bus.
 
 Source: org.freedesktop.systemd1(5).
 """
@@ -17,9 +17,10 @@ from typing import Any
 
 import trio
 from jeepney import DBusAddress, HeaderFields, MatchRule, Message, MessageType, message_bus, new_method_call
-from jeepney.auth import BEGIN, Authenticator
+from jeepney.auth import BEGIN
 from jeepney.io.trio import DBusConnection, open_dbus_connection
 
+from engine.config import rootless
 from engine.drivers.linux.runtime.scope_plan import Property, Scope
 from engine.errors import Fault, PortError
 
@@ -73,7 +74,8 @@ async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *,
 
 def is_known(scope: Scope) -> bool:
     """Whether systemd still has the unit, with or without a cgroup."""
-    return os.path.exists(f"{TRANSIENT}/{scope.name}")
+    folder = f"{rootless.runtime_folder()}/systemd/transient" if rootless.owner() else TRANSIENT
+    return os.path.exists(f"{folder}/{scope.name}")
 
 
 async def stop_scope(scope: Scope) -> None:
@@ -119,6 +121,10 @@ class Dialogue:
     async def ask(self, method: str, signature: str, body: tuple[Any, ...]) -> tuple[Any, ...]:
         return await self._answered(new_method_call(MANAGER, method, signature or None, body))
 
+    async def greet(self) -> None:
+        """A bus requires this before any other call."""
+        (self._connection.unique_name,) = await self._answered(message_bus.Hello())
+
     async def listen(self, member: str) -> None:
         """Subscribe to a signal of systemd's manager."""
         await self.ask("Subscribe", "", ())
@@ -162,13 +168,21 @@ async def _dialogue() -> AsyncIterator[Dialogue]:
 
 async def _open() -> DBusConnection:
     """Open a connection. systemd's own socket has no bus, so there is no greeting on it."""
+    if rootless.owner():
+        connection = await _authenticated(f"{rootless.runtime_folder()}/bus")
+        await Dialogue(connection).greet()
+        return connection
     with suppress(FileNotFoundError):
         return await open_dbus_connection(f"unix:path={SYSTEM_BUS}")
-    stream = await trio.open_unix_socket(PRIVATE)
-    authentication = Authenticator(inc_null_byte=False)
-    await stream.send_all(b"\0")
-    for request in authentication:
-        await stream.send_all(request)
-        authentication.feed(await stream.receive_some())
+    return await _authenticated(PRIVATE)
+
+
+async def _authenticated(path: str) -> DBusConnection:
+    """The other end knows the user by its id on the host, while jeepney would send the one in the user namespace."""
+    stream = await trio.open_unix_socket(path)
+    await stream.send_all(f"\0AUTH EXTERNAL {str(rootless.user_id()).encode().hex()}\r\n".encode())
+    if not (await stream.receive_some()).startswith(b"OK "):
+        await stream.aclose()
+        raise PermissionError(f"{path} has refused this user")
     await stream.send_all(BEGIN)
     return DBusConnection(stream.socket)

@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.errors import Fault, PortError
 from engine.oci.spec import Identity
@@ -285,6 +286,6 @@ def _find(parts: Sequence[str], layers: Sequence[str]) -> str | None:
 
 def _is_opaque(directory: str) -> bool:
     try:
-        return os.getxattr(directory, "trusted.overlay.opaque", follow_symlinks=False) == b"y"
+        return os.getxattr(directory, OPAQUE_XATTR, follow_symlinks=False) == b"y"
     except OSError:
         return False

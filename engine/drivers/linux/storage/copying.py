@@ -12,6 +12,7 @@ import stat
 from collections.abc import Iterator
 
 from engine.drivers.linux.storage.worker import shifted
+from engine.drivers.linux.storage.xattrs import is_private
 
 _COPY_BYTES = 1 << 26
 
@@ -141,7 +142,7 @@ def _copy_attributes(source: str, target: str, found: os.stat_result, copy: Copy
 def copy_xattrs(source: str, target: str, *, follow: bool) -> None:
     """Copy all xattrs except those of the overlay and of the engine."""
     for name in os.listxattr(source, follow_symlinks=follow):
-        if not name.startswith(("trusted.overlay.", "trusted.ishmael.")):
+        if not is_private(name):
             try:
                 os.setxattr(target, name, os.getxattr(source, name, follow_symlinks=follow), follow_symlinks=follow)
             except OSError as error:

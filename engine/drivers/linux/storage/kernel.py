@@ -11,6 +11,8 @@ import errno
 import fcntl
 import os
 
+from engine.drivers.linux.storage.xattrs import UNPRIVILEGED
+
 CLONE_NEWNS = 0x00020000
 CLONE_NEWUSER = 0x10000000
 
@@ -46,6 +48,7 @@ _SYS_FSOPEN = 430
 _SYS_FSCONFIG = 431
 _SYS_FSMOUNT = 432
 _SYS_MOVE_MOUNT = 429
+_FSCONFIG_SET_FLAG = 0
 _FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _MOVE_MOUNT_F_EMPTY_PATH = 4
@@ -134,21 +137,25 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
     """
     options = [("lowerdir+", lower) for lower in lowers]
     if upper:
+        options += [("upperdir", upper), ("workdir", work)]
+    if UNPRIVILEGED:
+        options.append(("userxattr", ""))  # which implies the two below
+    elif upper:
         # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not
         # show what changed.
-        options += [("upperdir", upper), ("workdir", work), ("redirect_dir", "off"), ("metacopy", "off")]
+        options += [("redirect_dir", "off"), ("metacopy", "off")]
+    if volatile:
+        options.append(("volatile", ""))
     fs = _check(int(_libc.syscall(_SYS_FSOPEN, b"overlay", 1)), "fsopen overlay")
     try:
         for name, value in options:
             _fsconfig(fs, name, value)
-        if volatile:
-            _check(int(_libc.syscall(_SYS_FSCONFIG, fs, 0, b"volatile", None, 0)), "volatile")
         _check(int(_libc.syscall(_SYS_FSCONFIG, fs, _FSCONFIG_CMD_CREATE, None, None, 0)), target)
         tree = _check(int(_libc.syscall(_SYS_FSMOUNT, fs, 1, 0)), target)
     except OSError as error:
         if error.errno != errno.EINVAL or error.filename != "lowerdir+":
             raise
-        _mount_overlay_by_string(target, lowers, upper, work, volatile=volatile)
+        _mount_overlay_by_string(target, lowers, options[len(lowers) :])
         return
     finally:
         os.close(fs)
@@ -160,12 +167,12 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
 
 
 def _fsconfig(fs: int, name: str, value: str) -> None:
-    result = _libc.syscall(_SYS_FSCONFIG, fs, _FSCONFIG_SET_STRING, name.encode(), os.fsencode(value), 0)
+    kind = _FSCONFIG_SET_STRING if value else _FSCONFIG_SET_FLAG
+    result = _libc.syscall(_SYS_FSCONFIG, fs, kind, name.encode(), os.fsencode(value) or None, 0)
     _check(int(result), name)
 
 
-def _mount_overlay_by_string(target: str, lowers: tuple[str, ...], upper: str, work: str, *, volatile: bool) -> None:
+def _mount_overlay_by_string(target: str, lowers: tuple[str, ...], others: list[tuple[str, str]]) -> None:
     options = "lowerdir=" + ":".join(lower.replace("\\", "\\\\").replace(":", "\\:") for lower in lowers)
-    if upper:
-        options += f",upperdir={upper},workdir={work},redirect_dir=off,metacopy=off"
-    mount("overlay", target, "overlay", 0, options + (",volatile" if volatile else ""))
+    options += "".join(f",{name}={value}" if value else f",{name}" for name, value in others)
+    mount("overlay", target, "overlay", 0, options)

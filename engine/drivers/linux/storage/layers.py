@@ -30,6 +30,7 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_dura
 from engine.drivers.linux.storage.speculative_unpack import GUESSES_MAX, EarlyLayers
 from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE, Tree, Trees
 from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.storage.xattrs import is_private
 from engine.drivers.ports.storage import Layer, Progress, StorageInventory
 from engine.errors import Fault, PortError
 
@@ -265,7 +266,7 @@ def _inherit(diff: str, path: str, lowers: tuple[str, ...], *, root: bool) -> No
                 os.chmod(target, stat.S_IMODE(found.st_mode))
                 source = f"/proc/self/fd/{fd}"
                 for name in os.listxattr(source):
-                    if not name.startswith("trusted.overlay."):
+                    if not is_private(name):
                         os.setxattr(target, name, os.getxattr(source, name))
                 os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
             finally:

@@ -9,9 +9,7 @@ from __future__ import annotations
 import os
 import stat
 
-from engine.drivers.linux.storage.unpack import OPAQUE_XATTR
-
-REDIRECT_XATTR = b"trusted.overlay.redirect"
+from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR, REDIRECT_XATTR
 
 
 def is_whiteout(found: os.stat_result) -> bool:

@@ -13,6 +13,8 @@ import os
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 
+from engine.drivers.linux.storage.xattrs import is_private
+
 BLOCK = 512
 RECORD_END = bytes(2 * BLOCK)
 _FLUSH_BYTES = 256 << 10
@@ -181,7 +183,7 @@ class TreeWriter:
 
 
 def _portable(name: bytes) -> bool:
-    return name == b"security.capability" or name.startswith(b"user.")
+    return name == b"security.capability" or (name.startswith(b"user.") and not is_private(name))
 
 
 def _xattrs(source: bytes, keep: Callable[[bytes], bool]) -> dict[bytes, bytes] | None:

@@ -13,10 +13,8 @@ import stat
 
 from engine.drivers.linux.storage.rooted import Root, joined, split
 from engine.drivers.linux.storage.tree_copy import Selection
+from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
-DIGEST_XATTR = "trusted.ishmael.sha256"
-"""The SHA-256 of a file that a client sent, stored when it was received. It is used only for a part that was received
-as a whole, because a copy elsewhere may have changed."""
 _FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -88,7 +86,7 @@ def _head(path: str, found: os.stat_result) -> bytes:
     size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
     head = f"{found.st_mode} {found.st_uid} {found.st_gid} {size} {found.st_rdev}\0".encode()
     listed = os.listxattr(path, follow_symlinks=False)
-    names = sorted(name for name in listed if not name.startswith("trusted."))
+    names = sorted(name for name in listed if not name.startswith("trusted.") and not is_private(name))
     return head + b"".join(
         name.encode() + b"=" + os.getxattr(path, name, follow_symlinks=False).hex().encode() + b"\0" for name in names
     )

@@ -29,12 +29,11 @@ from engine.drivers.linux.storage.tar_reader import (
     Entry,
     TarReader,
 )
+from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_private
 
 WHITEOUT_PREFIX = b".wh."
 WHITEOUT_META_PREFIX = b".wh..wh."
 OPAQUE_MARKER = b".wh..wh..opq"
-OPAQUE_XATTR = b"trusted.overlay.opaque"
-OVERLAY_XATTRS = b"trusted.overlay."
 
 _DIR_CACHE_MAX = 256
 _IMPLIED_MODE = 0o755
@@ -202,7 +201,7 @@ class Unpacker:
         try:
             os.mknod(base, kind | entry.mode, device, dir_fd=directory)
         except PermissionError:
-            if self._rules.layer:
+            if self._rules.layer and not UNPRIVILEGED:
                 raise
             return  # Devices cannot be created in a user namespace. moby omits them too.
         except FileExistsError:
@@ -289,7 +288,7 @@ class Unpacker:
         os.fchdir(directory)  # there is no *at call for xattrs, and /proc may be anything inside a container
         for name, value in (entry.xattrs or {}).items():
             # An image must not control the overlay (redirect, metacopy). moby's own archives never have these xattrs.
-            if name.startswith(OVERLAY_XATTRS):
+            if is_private(name):
                 continue
             try:
                 os.setxattr(base, name, value, follow_symlinks=False)

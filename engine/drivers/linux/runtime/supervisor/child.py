@@ -267,7 +267,7 @@ def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
     if plan["oom_score_adj"] is not None:
         _write("/proc/self/oom_score_adj", str(plan["oom_score_adj"]).encode())
     remapped = plan["user_namespace"] is not None
-    k.setns(target, k.EXEC_NAMESPACES | (k.CLONE_NEWUSER if remapped else 0))
+    k.setns(target, plan["namespaces"] | (k.CLONE_NEWUSER if remapped else 0))
     if remapped:
         _become_root(settings)
     k.join_session_keyring(plan["keyring"])

@@ -2,14 +2,15 @@
 while.
 
 Claims are files in `<exec-root>/groups`. Two engines on one host can use the same parent cgroup, and neither may take
-the other's containers for orphans.
+the other's containers for orphans. The claim of a container without a cgroup (rootless) names its first process.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 
-from . import cgroups
+from . import cgroups, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,6 +46,11 @@ class Groups:
                 claim.write(group["trees"][0]["path"])
         self._live[container] = group
 
+    def claim_process(self, container: str, pid: int) -> None:
+        """Record the first process of a container without a cgroup, so that the next supervisor can kill it."""
+        with open(f"{self._directory}/{container}", "wb") as claim:
+            claim.write(_identity(pid))
+
     def join_files(self, container: str) -> tuple[int, ...]:
         """Return descriptors of the files with which a process joins a cgroup. They stay open for the most recently
         used containers, because execs often come in series. Raises OSError."""
@@ -76,6 +82,9 @@ class Groups:
         if group and group["trees"]:
             cgroups.kill(group)
             self._dying[container] = group
+        elif group:
+            kill_first_process(f"{self._directory}/{container}")
+            self._dying[container] = group
 
     def discard_all(self) -> None:
         for container in list(self._live):
@@ -90,3 +99,21 @@ class Groups:
                 if os.path.exists(claim):
                     os.unlink(claim)
         return not self._dying
+
+
+def kill_first_process(claim: str) -> None:
+    """Kill the process of `claim_process` if it still runs, and its pid namespace with it."""
+    try:
+        with open(claim, "rb") as file:
+            recorded = file.read()
+        pid = int(recorded.partition(b" ")[0])
+        if _identity(pid) == recorded:
+            os.kill(pid, signal.SIGKILL)
+    except (OSError, ValueError):
+        return
+
+
+def _identity(pid: int) -> bytes:
+    """A pid is used again, but not with the same start time in the same boot."""
+    with open("/proc/sys/kernel/random/boot_id", "rb") as boot:
+        return b"%d %b %b" % (pid, kernel.status_fields(pid).get(22, b""), boot.read())

@@ -22,6 +22,8 @@ MNT_DETACH = 2
 CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS, CLONE_NEWIPC = 0x20000, 0x02000000, 0x04000000, 0x08000000
 CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
 EXEC_NAMESPACES = CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWNET | CLONE_NEWCGROUP | CLONE_NEWPID
+UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != 0xEFFFFFFD
+"""Whether this process was started in another user namespace than the host's, whose inode is fixed."""
 """Joining a pid namespace affects only children of the process."""
 CLONE_INTO_CGROUP = 0x200000000
 SIGCHLD = 17
@@ -114,6 +116,31 @@ def unshare(flags: int) -> None:
 
 def setns(fd: int, flags: int) -> None:
     _checked(_libc.setns(fd, flags))
+
+
+def namespaces_to_enter(pid: int) -> int:
+    """Return the flags for an exec beside a process. Only the host's root may name namespaces of the host, even those
+    in which the caller is already."""
+    if not UNPRIVILEGED:
+        return EXEC_NAMESPACES
+    flags = {
+        "ipc": CLONE_NEWIPC,
+        "uts": CLONE_NEWUTS,
+        "net": CLONE_NEWNET,
+        "cgroup": CLONE_NEWCGROUP,
+        "pid": CLONE_NEWPID,
+    }
+    same = (name for name in flags if os.path.samefile(f"/proc/{pid}/ns/{name}", f"/proc/self/ns/{name}"))
+    return EXEC_NAMESPACES - sum(flags[name] for name in same)
+
+
+def status_fields(pid: int) -> dict[int, bytes]:
+    """Return the fields after a process's name, by their numbers in proc_pid_stat(5); none if it has ended."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return dict(enumerate(file.read().rpartition(b")")[2].split(), 3))
+    except OSError:
+        return {}
 
 
 def prctl(option: int, a: int = 0, b: int = 0, c: int = 0, d: int = 0) -> int:

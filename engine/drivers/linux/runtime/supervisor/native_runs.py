@@ -116,6 +116,7 @@ class NativeRuns:
             if self._table.find(target.id) is not target:  # its pid may be another process's by now
                 raise ProcessLookupError(3, f"container {target.id} is not running")
             plan["cgroup"] = {"into": target.group["into"], "join": self._groups.join_files(target.id)}
+            plan["namespaces"] = k.namespaces_to_enter(target.pid)
             return process.hold(k.pidfd_open(target.pid))
 
         def by_list(stdio: Stdio) -> Forked:

@@ -181,7 +181,7 @@ class ForeignPlan(TypedDict):
 
 
 class ExecPlan(TypedDict):
-    """An additional process. The supervisor adds the last three, which are the container's."""
+    """An additional process. The supervisor adds the last four, which are the container's."""
 
     container_id: str
     exec_id: str
@@ -192,6 +192,7 @@ class ExecPlan(TypedDict):
     process: ProcessPlan
     stdio: StdioPlan
     user_namespace: NotRequired[UserNamespace | None]
+    namespaces: NotRequired[int]
     cgroup: NotRequired[OpenGroup]
     traced: NotRequired[bool]
 

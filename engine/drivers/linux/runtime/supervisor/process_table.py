@@ -180,6 +180,8 @@ class ProcessTable:
         self._copier.open(process)
         self._reply(process, True, process.pid)
         self._ooms.watch(process)
+        if not process.exec_id and not process.group["trees"]:
+            self._groups.claim_process(process.id, process.pid)
 
     def fail(self, process: Process, message: str, exit_code: int, number: int, *, reaped: bool) -> None:
         """The child failed before it executed its program: clean up, then reply."""

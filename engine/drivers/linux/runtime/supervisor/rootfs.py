@@ -88,8 +88,8 @@ def overlay_text(lowers: list[bytes], layer: RootfsPlan) -> bytes:
 def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
     options = [(b"upperdir", os.fsencode(layer["upper"])), (b"workdir", os.fsencode(layer["work"]))]
     # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not show
-    # what changed.
-    options += [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
+    # what changed. userxattr, which a user namespace needs, implies both.
+    options += [(b"userxattr", b"")] if k.UNPRIVILEGED else [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
     if layer.get("volatile"):
         options.append((b"volatile", b""))
     return options
@@ -285,6 +285,8 @@ def _tree(root_fd: int, entry: MountPlan) -> int:
         layers = [(b"lowerdir+", lower) for lower in lowers]
         if entry["upper"]:
             layers += [(b"upperdir", os.fsencode(entry["upper"])), (b"workdir", os.fsencode(entry["work"]))]
+        if k.UNPRIVILEGED:
+            layers.append((b"userxattr", b""))
         tree = k.make_filesystem(b"overlay", layers)
         if not beneath:
             return tree

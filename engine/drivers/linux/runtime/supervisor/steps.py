@@ -83,7 +83,7 @@ def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
     steps = [_BEGIN, _open_label(plan["process"]), _confine(plan["process"])]
-    steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["keyring"]))
+    steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["namespaces"], plan["keyring"]))
     if plan["stdio"]["tty"]:
         steps.append(_terminal(plan))
     return _whole(*steps, _run(plan, settings, inside=False, waits=waits))
@@ -97,9 +97,9 @@ def _whole(*steps: bytes) -> bytes:
 
 
 @lru_cache(maxsize=16)
-def _enter(groups: int, oom_score: int | None, keyring: bytes) -> bytes:
+def _enter(groups: int, oom_score: int | None, namespaces: int, keyring: bytes) -> bytes:
     joins = b"".join(s.write(Register(FIRST_NAMESPACE + 1 + index), b"0") for index in range(groups))
-    return joins + _oom_score(oom_score) + call("setns", FIRST_NAMESPACE, k.EXEC_NAMESPACES) + _keyring(keyring)
+    return joins + _oom_score(oom_score) + call("setns", FIRST_NAMESPACE, namespaces) + _keyring(keyring)
 
 
 @lru_cache(maxsize=16)

@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR
 
 
 def probe_overlay(fields: dict[str, Any]) -> str:
@@ -20,7 +21,7 @@ def probe_overlay(fields: dict[str, Any]) -> str:
         kernel.mount("", "/", "", kernel.MS_REC | kernel.MS_PRIVATE)
         kernel.mount_overlay(merged, (lower,), upper, work, volatile=False)
         os.unlink(f"{merged}/hidden")
-        os.setxattr(upper, "trusted.overlay.opaque", b"y")
+        os.setxattr(upper, OPAQUE_XATTR, b"y")
     except OSError as error:
         return (error.strerror or str(error)).lower()
     return ""

@@ -20,8 +20,8 @@ from engine.drivers.linux.storage.listings import skip_if_same
 from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
 from engine.drivers.linux.storage.rooted import Root, joined
 from engine.drivers.linux.storage.tasks.building import stage_of
-from engine.drivers.linux.storage.tree_digest import DIGEST_XATTR
 from engine.drivers.linux.storage.worker import TaskError, report
+from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
 ENTRIES_MAX = 10_000_000
 _DATA_BYTES = 32 << 10
@@ -304,7 +304,7 @@ def _dress(path: str | int, entry: Entry) -> None:
     if not stat.S_ISLNK(entry.mode) and (options or entry.mode & 0o7000):
         os.chmod(path, stat.S_IMODE(entry.mode))
     for name, value in entry.xattrs.items():
-        if name.startswith(_KEPT_XATTRS):
+        if name.startswith(_KEPT_XATTRS) and not is_private(name):
             with contextlib.suppress(OSError):
                 os.setxattr(path, name, value, **options)
     os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), **options)

@@ -1,0 +1,21 @@
+"""The extended attributes that belong to the overlay and to the engine. Standard library only, for workers.
+
+Only the host's root may use `trusted.`. In a user namespace, overlays are mounted with `userxattr` and use `user.`.
+"""
+
+import os
+
+UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != 0xEFFFFFFD
+"""As in the supervisor's kernel.py, which workers do not load."""
+_SPACE = b"user." if UNPRIVILEGED else b"trusted."
+OPAQUE_XATTR = _SPACE + b"overlay.opaque"
+REDIRECT_XATTR = _SPACE + b"overlay.redirect"
+DIGEST_XATTR = _SPACE + b"ishmael.sha256"
+"""The SHA-256 of a file that a client sent, stored when it was received. It is used only for a part that was received
+as a whole, because a copy elsewhere may have changed."""
+_PRIVATE = (_SPACE + b"overlay.", _SPACE + b"ishmael.")
+
+
+def is_private(name: str | bytes) -> bool:
+    """Whether an attribute is no part of a file's content: it is not copied, exported or accepted from outside."""
+    return os.fsencode(name).startswith(_PRIVATE)
