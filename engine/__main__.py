@@ -14,7 +14,6 @@ from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level
-from engine.daemon import doctor
 from engine.daemon.late_imports import postponing
 from engine.daemon.pidfile import pidfile
 from engine.daemon.privileges import assume_privileges
@@ -26,7 +25,9 @@ logger = logging.getLogger("ishmael")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Return the exit status: 0, or 1 with the reason on standard error."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments and arguments[0] == doctor.COMMAND:
+    if arguments and arguments[0] == "doctor":
+        from engine.daemon import doctor  # imported late: the engine's start does not need it
+
         return doctor.main(arguments[1:])
     if arguments and arguments[0] == "erase":
         from engine.daemon import erase_keys  # imported late: the engine's start does not need it

@@ -24,6 +24,14 @@ RARELY_USED = {
     "engine.http2.connection": "ByteStream Stream",
     "engine.drivers.linux.runtime.systemd": "",
     "pyroute2.netlink.nfnetlink.nfctsocket": "",
+    "pyroute2.netlink.rt_files": "NlProtosFile",
+    "multiprocessing": "Pipe Process Queue",
+    "trio._dtls": "DTLSChannel DTLSChannelStatistics DTLSEndpoint",
+    "aiofiles": "open",
+    "aiofiles.base": "AiofilesContextManager",
+    "aiofiles.threadpool.binary": "AsyncBufferedIOBase",
+    "quart_trio.testing": "TrioClient TrioTestApp",
+    "flask.cli": "AppGroup",
     "flask.templating": f"{_TEMPLATES} DispatchingJinjaLoader _default_template_ctx_processor",
     "quart.templating": f"{_TEMPLATES} _default_template_ctx_processor",
     "jinja2": "BaseLoader FileSystemLoader Template",
@@ -54,7 +62,7 @@ def postponing(modules: Mapping[str, str] = RARELY_USED) -> Iterator[None]:
     for module, names in modules.items():
         if module not in sys.modules:
             stand_in = sys.modules[module] = _LateModule(module)
-            vars(stand_in).update({name: _LateName(name, (), {"__module__": module}) for name in names.split()})
+            vars(stand_in).update({name: _LateName(name, (), {"origin": module}) for name in names.split()})
     try:
         yield
     finally:
@@ -95,12 +103,15 @@ class _LateModule(ModuleType):
 class _LateName(type):
     """A class, so that it can stand in annotations."""
 
+    origin: str
+    """The module of the real object."""
+
     def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, object]) -> None:
         if bases:
             raise TypeError(f"{name} inherits from a stand-in: remove that from RARELY_USED")
 
     def __call__(cls, *arguments: object, **options: object) -> object:
-        return _real(cls.__module__, cls.__name__)(*arguments, **options)
+        return _real(cls.origin, cls.__name__)(*arguments, **options)
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, _real(cls.__module__, cls.__name__))
+        return isinstance(instance, _real(cls.origin, cls.__name__))

@@ -48,19 +48,20 @@ def read(nft: Nftables, families: Sequence[str]) -> Tables:
     for family in families:
         if (family, TABLE) not in there:
             continue
+        rules = nft.rules(family, TABLE)
         for each in nft.listing(f"list table {family} {TABLE}"):
             for kind in ("set", "map", "chain"):
                 if kind in each:
-                    part = _part(nft, family, kind, each[kind])
+                    part = _part(rules, family, kind, each[kind])
                     found[family, part.name] = part
     return found
 
 
-def _part(nft: Nftables, family: str, kind: str, listed: Mapping[str, Any]) -> Part:
+def _part(rules: Mapping[str, Sequence[str]], family: str, kind: str, listed: Mapping[str, Any]) -> Part:
     name = str(listed["name"])
     items: Sequence[str]
     if kind == "chain":
-        items = () if name == USER_CHAIN else nft.rules(family, TABLE, name)
+        items = () if name == USER_CHAIN else rules.get(name, ())
     else:
         items = () if name in _PUBLISHED else [json.dumps(each, sort_keys=True) for each in listed.get("elem", ())]
     return Part(family=family, kind=kind, name=name, items=tuple(items))

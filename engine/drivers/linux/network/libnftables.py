@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import ctypes
 import json
+import re
 from typing import Any
 
 from engine.errors import Fault, PortError
 
 _LIBRARIES = ("libnftables.so.1", "libnftables.so")
+_CHAIN = re.compile(r"^\tchain (\S+) \{\n(.*?)^\t\}$", re.MULTILINE | re.DOTALL)
 _OUTPUT_JSON = 1 << 4
 
 
@@ -41,13 +43,13 @@ class Nftables:
         objects: list[dict[str, Any]] = json.loads(self._run(command) or '{"nftables": []}')["nftables"]
         return objects
 
-    def rules(self, family: str, table: str, chain: str) -> list[str]:
-        """Return the rules of a chain in nft's notation, in order."""
+    def rules(self, family: str, table: str) -> dict[str, list[str]]:
+        """Return the rules of a table by chain, in nft's notation and in order."""
         self._library.nft_ctx_output_set_flags(self._context, 0)
-        lines = [line.strip() for line in self._run(f"list chain {family} {table} {chain}").splitlines()]
-        # The first lines are those of the table and the chain, then the type of a base chain, and the last two are
-        # braces.
-        return [line for line in lines[2:-2] if not line.startswith("type ")]
+        return {
+            chain: [rule for rule in map(str.strip, body.splitlines()) if not rule.startswith("type ")]
+            for chain, body in _CHAIN.findall(self._run(f"list table {family} {table}"))
+        }
 
     def _run(self, commands: str) -> str:
         failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
