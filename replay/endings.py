@@ -108,7 +108,7 @@ def _as_asked(run: Run, exited: c.ContainerExited, asked: Recorded, news: HostNe
             signal = signal_name(kill.signal)
             text = f"{who} sent {name} {signal} {when}, and it ended (exit code {exited.exit_code})."
         case _:
-            text = f"{who} removed {name} {when} while it was running."
+            text = f"{who} removed {name} by force {when} while it was running."
     return Ending(text=text, at=exited.at, failure=False)
 
 
@@ -230,6 +230,6 @@ def _failed_start(run: Run, news: HostNews, say: Wording) -> Ending:
     failed = run.last(c.ContainerStartFailed)
     assert failed is not None, "the run has an end"
     assert isinstance(failed.event, c.ContainerStartFailed)
-    reason = start_reason(failed.event.error, failed.event.exit_code, news.port_holder)
+    reason = start_reason(failed.event.error, failed.event.exit_code, news.port_holder, failed.event.port_user)
     text = f"{say.name} could not be started {say.times.at(run.ended_at)}: {reason}."
     return Ending(text=text, at=run.ended_at, failure=True)

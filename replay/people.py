@@ -6,7 +6,7 @@ import re
 
 PEER = re.compile(
     r"uid=(?P<uid>\d+)(?: gid=\d+)?(?: pid=(?P<pid>\d+))?(?: user=(?P<user>\S+))?"
-    r"(?: login=(?P<login>\S+))?(?: exe=(?P<exe>.+))?",
+    r"(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?: exe=(?P<exe>.+))?",
     re.DOTALL,
 )
 _BEGINNING = re.compile(r"(?:^|\. )(?:u(?=ser \d)|a(?= client at )|t(?=he engine ))")
@@ -32,6 +32,16 @@ def person(actor: str) -> str:
         how.append(f"with {program}")
     who = peer["login"] or account
     return f"{who} ({', '.join(how)})" if how else who
+
+
+def process_of(actor: str) -> str:
+    """Return `/usr/bin/curl (pid 412), run by cleanup.sh`; "" if the actor is no known process of the host."""
+    peer = PEER.fullmatch(actor)
+    if peer is None or not peer["pid"]:
+        return ""
+    return f"{peer['exe'] or 'a process'} (pid {peer['pid']})" + (
+        f", run by {peer['parent']}" if peer["parent"] else ""
+    )
 
 
 def as_sentences(text: str) -> str:

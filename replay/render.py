@@ -217,6 +217,13 @@ def failures(out: Console, found: Sequence[Failure], times: LocalTime, log_end: 
         out.print(text, soft_wrap=not out.is_terminal)
 
 
+def requested_ends(out: Console, sentences: Sequence[str]) -> None:
+    if sentences:
+        out.print("\nThe latest containers that were ended on request, and did not come back:")
+    for sentence in sentences:
+        out.print(f"  {escape(sentence)}", soft_wrap=not out.is_terminal)
+
+
 def steps(out: Console, told: Story, names: Labeller) -> None:
     """Print all events of an object, grouped by request."""
     tree = Tree(f"[bold cyan]{escape(told.label)}[/]", guide_style="dim")

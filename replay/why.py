@@ -21,9 +21,9 @@ from replay.endings import Wording
 from replay.host_news import Log, host_news
 from replay.last_output import last_output
 from replay.local_time import LocalTime, duration
-from replay.people import as_sentences
+from replay.people import as_sentences, process_of
 from replay.recent_changes import Change, recent_changes
-from replay.runs import Past, past_of
+from replay.runs import Past, asked_to_end, past_of
 from replay.start_errors import stripped
 from replay.verdicts import Verdict, verdict
 
@@ -103,6 +103,9 @@ def _instead_of_output(past: Past) -> Iterator[tuple[str, str]]:
 def _facts(past: Past, found: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:
     state: ContainerState = past.state
     run = past.runs[-1] if past.runs else None
+    asked = asked_to_end(run) if run is not None else None
+    if asked is not None and (process := process_of(asked.cause.actor)):
+        yield "asked by", process
     if run is not None and run.exited is not None and run.state.started_at:
         started = run.state.started_at
         yield "ran", f"for {duration(run.length_ns)}, since {times.mark(started)}"

@@ -27,6 +27,7 @@ from replay.overview import failures_in
 from replay.question import Question
 from replay.reader import LogReader
 from replay.rebuilt import why_rebuilt
+from replay.requested_ends import requested_ends
 from replay.swarm import objects
 from replay.swarm.why import SwarmStories
 from replay.swarm.why_task import TaskStories
@@ -138,11 +139,14 @@ def _what_went_wrong(question: Question) -> int:
     """Answer `replay why` without an object: list the failures of the last day, or of the log's last day."""
     log_end, now, since = question.log_end, question.clock.now_ns(), question.arguments.since
     found: list[Failure] = []
+    ended: list[str] = []
     for one in question.each:
         reader, where = one.reader, one.name and f"{one.name}: "
         first = one.first(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
         events = list(reader.events(after=first - 1) if reader.is_of_cluster else suspects(reader, first))
         found += [replace(each, text=where + each.text) for each in failures_in(reader, one.sources, events)]
+        lately = reader.events(after=max(first - 1, reader.head - LATELY_EVENTS_MAX), kinds=("container",))
+        ended += [where + text for text in requested_ends(reader, lately, LocalTime(now))]
     found.sort(key=attrgetter("since_ms"))
     if question.arguments.json:
         question.print_json([plain(failure) for failure in found])
@@ -150,6 +154,7 @@ def _what_went_wrong(question: Question) -> int:
         render.failures(question.out, found, LocalTime(now), log_end, since)
         if len(found) >= FAILURES_MAX:
             question.out.print("These are only the newest failures. `replay report --until MOMENT` has earlier ones.")
+        render.requested_ends(question.out, ended)
     return 0
 
 

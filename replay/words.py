@@ -34,7 +34,8 @@ def actor(text: str) -> str:
         login = f", logged in as {peer['login']}" if peer["login"] else ""
         program = f", by {peer['exe']}" if peer["exe"] else ""
         process = f" (pid {peer['pid']})" if peer["pid"] else ""
-        return f"uid {peer['uid']}{name}{login}{program}{process}"
+        parent = f", run by {peer['parent']}" if peer["parent"] else ""
+        return f"uid {peer['uid']}{name}{login}{program}{process}{parent}"
     kind, _, rest = text.partition(":")
     if kind == "reactor":
         return f"the {rest} reactor"
@@ -69,7 +70,7 @@ def _of_container(event: Event) -> str:
             wait = f", SIGKILL {clock_time(event.deadline)}" if event.deadline else ", without a deadline"
             return f"asked to {verb} with {signal_name(event.signal)}{wait}"
         case c.ContainerKillRequested():
-            return f"sent {signal_name(event.signal)}"
+            return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
         case c.ContainerExited():
             how = ", which was not observed" if event.lost else ", out of memory" if event.oom_killed else ""
             return f"exited with {exit_words(event.exit_code)}{how}"

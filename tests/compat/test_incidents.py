@@ -11,6 +11,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import Engine
+from tests.support.registry import tool
 
 pytestmark = pytest.mark.root
 
@@ -125,7 +127,7 @@ def restart_of_what_had_ended(engine: Engine) -> None:
     engine.cli("restart", "web")
 
 
-@told(rf"{WHO} removed web {WHEN} while it was running\.")
+@told(rf"{WHO} removed web by force {WHEN} while it was running\.")
 def removal_by_force(engine: Engine) -> None:
     sleeper(engine)
     engine.cli("rm", "-f", "web")
@@ -357,6 +359,13 @@ def port_taken(engine: Engine) -> None:
     run(engine, "exit", "-p", "8080:80", check=False)
 
 
+@told(rf"web could not be started {WHEN}: port 8080 .* by a program outside the engine, httpd \(pid \d+\)\.")
+def port_taken_by_another_program(engine: Engine) -> None:
+    engine.cli("run", "-d", "--network", "host", "busybox", "httpd", "-f", "-p", "8080")
+    engine.wait_for(lambda: ":8080" in engine.in_namespace("ss", "-ltn").stdout)
+    run(engine, "exit", "-p", "8080:80", check=False)
+
+
 @told(rf"web could not be started {WHEN}: its command 'ngnix' is not in the image\.")
 def command_with_a_typing_error(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "web", "busybox", "ngnix", check=False)
@@ -442,6 +451,19 @@ def test_the_verdict_names_the_person_or_the_cause(engine: Engine, name: str) ->
     if engine.flags:
         engine.flags = ()
         engine.restart()
+
+
+def test_a_missing_container_leads_to_the_script_that_removed_it(engine: Engine, tmp_path: Path) -> None:
+    sleeper(engine)
+    script = tmp_path / "cleanup.sh"
+    script.write_text(f"#!/bin/sh\n{tool('docker')} rm -f web\nexit\n")
+    script.chmod(0o755)
+    subprocess.run([script], env=engine.environment, check=True)
+    assert "removed web by force" in engine.replay("why").stdout
+    assert re.search(r"asked by +\S+docker \(pid \d+\), run by cleanup.sh", engine.replay("why", "web").stdout)
+    assert "sent SIGKILL, to remove it by force" in engine.replay("log", "web").stdout
+    sleeper(engine)
+    assert "removed web by force" not in engine.replay("why").stdout
 
 
 def test_a_refused_run_is_explained_until_it_succeeds(engine: Engine) -> None:

@@ -126,7 +126,7 @@ def restart_of_what_had_ended(it: Incident) -> None:
     it.started()
 
 
-@told("carol (as root) removed web at 03:01:10 UTC while it was running.")
+@told("carol (as root) removed web by force at 03:01:10 UTC while it was running.")
 def removal_by_force(it: Incident) -> None:
     it.run()
     it.remove(force=True)

@@ -331,7 +331,7 @@ def _remove(state: ContainerState, command: c.RemoveContainer) -> Events:
             _conflict(f'cannot remove container "{state.name}": container is paused and must be unpaused first')
     request = e.ContainerRemoveRequested(at=command.at, force=command.force, volumes=command.volumes)
     if state.status in ALIVE:
-        return (e.ContainerKillRequested(at=command.at, signal=SIGKILL, ends=True), request)
+        return (e.ContainerKillRequested(at=command.at, signal=SIGKILL, ends=True, by_user=True, removes=True), request)
     return (request,)
 
 

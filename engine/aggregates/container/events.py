@@ -76,11 +76,14 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
+    """port_user: the program of the host that had a port which the container publishes, as `nginx (pid 412)`."""
+
     NAME: ClassVar[str] = "container.start_failed"
     run: int
     at: int
     error: str
     exit_code: int = 0
+    port_user: str = ""
 
 
 class ContainerStopRequested(Event, frozen=True, kw_only=True):
@@ -104,6 +107,8 @@ class ContainerKillRequested(Event, frozen=True, kw_only=True):
     signal: int
     ends: bool = False
     by_user: bool = False
+    removes: bool = False
+    """The signal is the first step of a forced removal."""
 
 
 class ContainerPauseRequested(Event, frozen=True, kw_only=True):

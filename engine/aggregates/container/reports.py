@@ -157,7 +157,11 @@ def _start_failed(state: ContainerState, command: c.ReportStartFailed) -> Events
     if not state.starting or command.run != state.run:
         return ()
     failed = e.ContainerStartFailed(
-        run=command.run, at=command.at, error=command.error, exit_code=command.exit_code or UNEXECUTABLE
+        run=command.run,
+        at=command.at,
+        error=command.error,
+        exit_code=command.exit_code or UNEXECUTABLE,
+        port_user=command.port_user,
     )
     if state.host.auto_remove:
         return (failed, e.ContainerRemoveRequested(at=command.at, volumes=True, auto=True))

@@ -47,9 +47,10 @@ class Peer:
 
     @property
     def actor(self) -> str:
-        """Return `uid=0 gid=0 pid=412 user=root login=carol exe=/usr/bin/docker`, `tls:carol` or `tcp:127.0.0.1:5333`,
-        as of the first call. login: the user who started the session, if that is another one (sudo). Unknown parts are
-        omitted, and all parts about the process if it has ended."""
+        """Return `uid=0 gid=0 pid=412 user=root login=carol parent=cleanup.sh exe=/usr/bin/docker`, `tls:carol` or
+        `tcp:127.0.0.1:5333`, as of the first call. login: the user who started the session, if that is another one
+        (sudo). parent: the name that the parent process has given itself, at most 15 bytes. Unknown parts are omitted,
+        and all parts about the process if it has ended."""
         if self.certificate:
             return f"tls:{printable(self.common_name)}"
         if not self._actor:
@@ -65,19 +66,26 @@ class Peer:
             login = int(_read(f"/proc/{self.pid}/loginuid"))
             if login not in (self.uid, NOBODY_LOGGED_IN):
                 words.append(f"login={user_name(login) or login}")
+        with contextlib.suppress(OSError, ValueError):
+            parent = int(_read(f"/proc/{self.pid}/status").partition(b"\nPPid:")[2].partition(b"\n")[0])
+            if name := os.fsdecode(_read(f"/proc/{parent}/comm")[:-1]):
+                words.append(_field("parent", name))
         with contextlib.suppress(OSError):
-            # The client chooses this path, so it must not look like other fields or another line.
-            path = printable(os.readlink(f"/proc/{self.pid}/exe")).replace(" ", r"\x20")
-            words.append(f"exe={path}")
+            words.append(_field("exe", os.readlink(f"/proc/{self.pid}/exe")))
         return " ".join(words)
 
 
+def _field(name: str, value: str) -> str:
+    """The client chooses the value, so it must not look like other fields or another line."""
+    return f"{name}={printable(value)}".replace(" ", r"\x20")
+
+
 def _read(path: str) -> bytes:
-    """Read a line of /proc directly: a `Path` takes three times as long, and this runs for every connection with a
-    command."""
+    """Read the first lines of a file in /proc directly: a `Path` takes three times as long, and this runs for every
+    connection with a command."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(fd, 64)
+        return os.read(fd, 256)
     finally:
         os.close(fd)
 

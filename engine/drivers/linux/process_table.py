@@ -1,10 +1,11 @@
-"""`docker top`: the output of the host's `ps` for a container's processes.
+"""`docker top`: the output of the host's `ps` for a container's processes. Also finds the user of a port.
 
 The user's arguments determine the columns; only the PID column is required. Source: moby daemon/top_unix.go.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import subprocess
 from collections.abc import Collection, Sequence
@@ -15,12 +16,22 @@ import trio
 from engine.errors import Fault, PortError
 
 TIMEOUT_S = 10.0
+PORT_TIMEOUT_S = 2.0
+_USER = re.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
 _RENAMED = re.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
 """A column with another one's header: `-o comm=PID`."""
 
 
 class ProcessTable:
     """The ProcessTable port."""
+
+    async def port_user(self, port: int, protocol: str) -> str:
+        with trio.move_on_after(PORT_TIMEOUT_S), contextlib.suppress(OSError):
+            command = ["ss", "--listening", "--numeric", "--processes", f"--{protocol}", f"sport = :{port}"]
+            done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
+            if found := _USER.search(done.stdout.decode(errors="replace")):
+                return f"{found[1]} (pid {found[2]})"
+        return ""
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         """Return {"Titles": [...], "Processes": [[...], ...]}. Raises PortError if `ps` refuses the arguments, or if

@@ -62,7 +62,12 @@ class Host(Protocol):
 
 
 class ProcessTable(Protocol):
-    """The host's `ps`."""
+    """The host's `ps` and `ss`."""
+
+    async def port_user(self, port: int, protocol: str) -> str:
+        """Return the process that listens on a port, as `nginx (pid 412)`; "" if it is unknown. protocol: tcp, udp or
+        sctp."""
+        ...
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         """Return {"Titles": [...], "Processes": [[...], ...]} for these pids. Raises PortError if `ps` refuses the
