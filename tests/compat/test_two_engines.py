@@ -180,3 +180,22 @@ def test_a_socket_that_is_taken_is_refused_before_anything_changes(engine: Engin
     assert bridges(engine) == before
     assert not os.path.exists(tmp_path / "data" / "events.db")
     assert engine.request("GET", "/_ping")[0] == 200
+
+
+def test_the_data_root_of_docker_is_refused_and_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
+    root = tmp_path / "docker"
+    for folder in ("overlay2", f"containers/{'ab' * 32}"):
+        (root / folder).mkdir(parents=True)
+    before = sorted(root.rglob("*"))
+    others = {"exec_root": tmp_path / "exec", "pidfile": tmp_path / "pid", "host": f"unix://{tmp_path}/sock"}
+    assert str(root) in refused(engine, data_root=root, **others)
+    assert sorted(root.rglob("*")) == before
+
+
+def test_roots_that_were_opened_to_other_users_are_closed_at_the_next_start(engine: Engine) -> None:
+    """CVE-2021-41091."""
+    roots = (engine.data_root, engine.exec_root)
+    for root in roots:
+        root.chmod(0o755)
+    engine.restart()
+    assert [root.stat().st_mode & 0o007 for root in roots] == [0, 0]
