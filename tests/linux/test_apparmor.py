@@ -1,0 +1,28 @@
+"""What the engine gives to AppArmor's parser. tests/compat/test_security_options.py tries it where the kernel has
+AppArmor."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from engine.drivers.linux import apparmor
+
+
+def test_the_default_profile_denies_crypto_sockets() -> None:
+    assert "\n  deny network alg,\n" in apparmor.profile("unconfined")
+
+
+async def test_the_profile_of_an_earlier_engine_is_replaced_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apparmor, "is_loaded", lambda name: True)
+    parser, loaded = tmp_path / "parser", tmp_path / "loaded"
+    parser.write_text(f"#!/bin/sh\ncat >> {loaded}\n")
+    parser.chmod(0o755)
+    loaded.touch()
+    confinement = apparmor.AppArmor(str(parser))
+    for _ in range(2):
+        await confinement.ensure_default()
+    assert loaded.read_text().count("profile docker-default") == 1
