@@ -115,13 +115,20 @@ class PeerConnections:
         try:
             await connection.frames.send(self._directory.hello(peer))
             outbox.connected = True
-            self._directory.lost(peer)  # earlier messages may have been dropped
+            self._lost(peer)  # earlier messages may have been dropped
             with ungrouped():
                 await self._pass_on(outbox, connection.frames)
         finally:
             outbox.connected = False
-            self._directory.lost(peer)
+            self._lost(peer)
             await connection.frames.aclose()
+
+    def _lost(self, peer: PeerID) -> None:
+        """The connection for calls may be dead too, without a sign, as after a power failure of the other host. A call
+        on it would end with an unknown outcome."""
+        self._directory.lost(peer)
+        if peer in self._calls:
+            self._calls[peer].end_if_idle()
 
     async def _pass_on(self, outbox: _Outbox, frames: Frames) -> None:
         """Send queued messages until the connection ends. Raises PeerGone in a group."""
@@ -166,7 +173,8 @@ class PeerConnections:
 
     async def _keep_calls(self, manager: PeerID, calls: _Calls) -> None:
         try:
-            await calls.listen()
+            with calls.scope:
+                await calls.listen()
         finally:
             if self._calls.get(manager) is calls:
                 del self._calls[manager]
@@ -180,7 +188,13 @@ class _Calls:
         self._sending = trio.Lock()
         self._numbers = count()
         self.ended = False
+        self.scope = trio.CancelScope()
         self._replies: dict[int, trio.MemorySendChannel[bytes]] = {}
+
+    def end_if_idle(self) -> None:
+        if not self._replies:
+            self.ended = True
+            self.scope.cancel()
 
     async def ask(self, request: bytes) -> bytes:
         """Raises PeerGone: the request may have been delivered."""

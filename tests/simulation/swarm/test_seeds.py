@@ -11,6 +11,7 @@ FOUND = {
     5: "a connection that fails at the moment when its manager stops",
     19: "a message that arrives after the log was closed",
     111: "a demoted manager that asks only its last leader, which was demoted too",
+    645: "a command on the dead connection to the earlier life of a leader",
 }
 """Seeds that found a fault. When the engine changes, they become ordinary seeds; test_stories.py keeps the cases."""
 SEEDS = sorted({*range(50), *FOUND})

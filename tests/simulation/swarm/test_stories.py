@@ -267,3 +267,16 @@ async def test_a_manager_without_a_majority_shows_whom_it_misses_and_records_the
     await swarm.come_to_rest()
     [outage] = outages(survivor.engine.reactor_context.application.history("membership:self"))
     assert "reached no majority for 2" in outage.text
+
+
+@given(2)
+async def test_the_first_command_reaches_a_leader_that_had_lost_its_power(swarm: Swarm) -> None:
+    leader, follower = swarm.hosts
+    await create(follower, "before")
+    leader.cut_power()
+    await trio.sleep(1)
+    await swarm.come_to_rest()
+    if swarm.leader is follower:
+        await follower.manager.log.node.hand_over()
+        await swarm.come_to_rest()
+    await create(follower, "after")
