@@ -70,6 +70,7 @@ from engine.reactors.host_profile import HostProfile
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
     from engine.drivers.linux.network.uplink import Uplink
+    from engine.drivers.ports.network_plugins import NetworkPlugins
     from engine.drivers.ports.swarm import SwarmDrivers
 
 logger = logging.getLogger("ishmael")
@@ -294,6 +295,7 @@ def _drivers(
         registry=registry,
         plugins=plugins,
         plugin_files=LinuxPluginFiles(storage.places, storage.workers, config.exec_root),
+        network_plugins=partial(_network_plugins, plugins),
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, id_map)),
@@ -310,6 +312,12 @@ def _swarm_drivers(config: DaemonConfig, networking: LinuxNetworking, id_map: Id
 
     engine_id = roots.engine_id(config.data_root, SystemEntropy())
     return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, engine_id, id_map))
+
+
+def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:
+    from engine.drivers.plugins.networks import RemoteNetworks
+
+    return RemoteNetworks(plugins)
 
 
 def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) -> LinuxNetworking:

@@ -9,7 +9,20 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import content, daemon, drift, image, names, network, plugin, ports, segment, transfer, volume
+from engine.aggregates import (
+    content,
+    daemon,
+    drift,
+    grants,
+    image,
+    names,
+    network,
+    plugin,
+    ports,
+    segment,
+    transfer,
+    volume,
+)
 from engine.aggregates import exec as x
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
@@ -47,7 +60,14 @@ def actor(text: str) -> str:
 def sentence(recorded: Recorded) -> str:
     """Describe an event without its actor and time; the subject is the stream, which the user sees beside it."""
     event = recorded.event
-    return _of_container(event) or _of_others(event) or _of_engine(event) or of_swarm(event) or _of_any(event)
+    return (
+        _of_container(event)
+        or _of_plugins(event)
+        or _of_others(event)
+        or _of_engine(event)
+        or of_swarm(event)
+        or _of_any(event)
+    )
 
 
 def _of_container(event: Event) -> str:
@@ -158,6 +178,21 @@ def _of_others(event: Event) -> str:
             return f"no longer used by container {short(event.container_id)}"
         case _:
             return ""
+
+
+def _of_plugins(event: Event) -> str:
+    """Describe what plugins for networks and addresses have given."""
+    match event:
+        case network.PoolsAssigned():
+            return f"subnet {', '.join(pool.subnet for pool in event.pools)} given by its plugin"
+        case network.EndpointAssigned():
+            return f"plugins joined container {short(event.endpoint.container_id)} with {_joined(event.endpoint)}"
+        case grants.GrantRecorded(grant=grant) | grants.GrantReturned(grant=grant):
+            what = f"{grant.kind.value} {grant.address or grant.subnet or short(grant.endpoint_id)}".strip()
+            if isinstance(event, grants.GrantRecorded):
+                return f"{what} kept by plugin {grant.plugin}"
+            return f"{what} written off: {event.error}" if event.error else f"{what} returned to plugin {grant.plugin}"
+    return ""
 
 
 def _of_engine(event: Event) -> str:

@@ -16,6 +16,7 @@ from engine.aggregates import (
     cursor,
     daemon,
     drift,
+    grants,
     image,
     membership,
     names,
@@ -44,6 +45,7 @@ CURSOR = cursor.DECIDER
 DAEMON = daemon.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
+GRANTS = grants.DECIDER
 IMAGE = image.DECIDER
 MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
@@ -67,6 +69,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     DAEMON,
     DRIFT,
     EXEC,
+    GRANTS,
     IMAGE,
     MEMBERSHIP,
     NAME,

@@ -17,7 +17,15 @@ from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
 from engine.aggregates.values.bridge_options import default_gateway
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
-from engine.aggregates.values.network_drivers import BRIDGE, DOCKERS, GATEWAY_NETWORK, OVERLAY, NetworkDriver
+from engine.aggregates.values.network_drivers import (
+    BRIDGE,
+    DEFAULT_IPAM,
+    DOCKERS,
+    GATEWAY_NETWORK,
+    NULL_IPAM,
+    OVERLAY,
+    NetworkDriver,
+)
 from engine.aggregates.values.subnet import Pool, mac_address, next_address
 
 
@@ -42,7 +50,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     attachable: bool = False
     enable_ipv4: bool = True
     enable_ipv6: bool = False
-    ipam_driver: str = "default"
+    ipam_driver: str = DEFAULT_IPAM
     ipam_options: Mapping[str, str] | None = None
     options: Mapping[str, str] = {}
     labels: Mapping[str, str] = {}
@@ -59,6 +67,15 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     @property
     def driver_record(self) -> NetworkDriver:
         return self.driver_facts or DOCKERS.get(self.driver) or NetworkDriver(name=self.driver)
+
+    @property
+    def ipam_plugin(self) -> str:
+        """The plugin that gives the addresses, or ""."""
+        return "" if self.config_only or self.ipam_driver in (DEFAULT_IPAM, NULL_IPAM) else self.ipam_driver
+
+    @property
+    def has_plugins(self) -> bool:
+        return self.driver_record.is_plugin or bool(self.ipam_plugin)
 
 
 class CreateNetwork(NetworkCommand, frozen=True, kw_only=True):
@@ -78,6 +95,12 @@ class RetireNetwork(NetworkCommand, frozen=True, kw_only=True):
     """Remove a predefined network that the configuration no longer has. Does nothing while containers are connected."""
 
     at: int
+
+
+class AssignPools(NetworkCommand, frozen=True, kw_only=True):
+    """The pools of an IPAM plugin replace the requested ones."""
+
+    pools: tuple[Pool, ...]
 
 
 class ReportNetworkReady(NetworkCommand, frozen=True, kw_only=True):
@@ -105,6 +128,12 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
     ipv6: bool = True
 
 
+class AssignEndpoint(NetworkCommand, frozen=True, kw_only=True):
+    """Complete an allocated endpoint with what its plugins have answered."""
+
+    endpoint: Endpoint
+
+
 class ReleaseEndpoint(NetworkCommand, frozen=True, kw_only=True):
     """Does nothing if the container has no endpoint on this network."""
 
@@ -124,6 +153,11 @@ class NetworkCreateRequested(Event, frozen=True, kw_only=True):
     at: int
     settings: NetworkSettings
     predefined: bool = False
+
+
+class PoolsAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.pools_assigned"
+    pools: tuple[Pool, ...]
 
 
 class NetworkCreated(Event, frozen=True, kw_only=True):
@@ -146,6 +180,11 @@ class EndpointAllocated(Event, frozen=True, kw_only=True):
     endpoint: Endpoint
 
 
+class EndpointAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.endpoint_assigned"
+    endpoint: Endpoint
+
+
 class EndpointReleased(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "network.endpoint_released"
     endpoint_id: EndpointID
@@ -163,10 +202,12 @@ class NetworkRemoved(Event, frozen=True, kw_only=True):
 
 NetworkEvent = (
     NetworkCreateRequested
+    | PoolsAssigned
     | NetworkCreated
     | NetworkCreateFailed
     | NetworkRedefined
     | EndpointAllocated
+    | EndpointAssigned
     | EndpointReleased
     | NetworkRemoveRequested
     | NetworkRemoved
@@ -185,11 +226,13 @@ class NetworkStatus(enum.Enum):
 _N = NetworkStatus
 TRANSITIONS: dict[tuple[NetworkStatus, type[Event]], tuple[NetworkStatus, str]] = {
     (_N.ABSENT, NetworkCreateRequested): (_N.CREATING, "user"),
+    (_N.CREATING, PoolsAssigned): (_N.CREATING, "networks reactor"),
     (_N.CREATING, NetworkCreated): (_N.READY, "networks reactor"),
     (_N.CREATING, NetworkCreateFailed): (_N.FAILED, "networks reactor"),
     (_N.CREATING, NetworkRedefined): (_N.CREATING, "start"),
     (_N.READY, NetworkRedefined): (_N.CREATING, "start"),
     (_N.READY, EndpointAllocated): (_N.READY, "lifecycle reactor"),
+    (_N.READY, EndpointAssigned): (_N.READY, "lifecycle reactor"),
     (_N.READY, EndpointReleased): (_N.READY, "lifecycle reactor"),
     (_N.READY, NetworkRemoveRequested): (_N.REMOVING, "user"),
     (_N.REMOVING, NetworkRemoved): (_N.REMOVED, "networks reactor"),
@@ -198,7 +241,8 @@ TRANSITIONS: dict[tuple[NetworkStatus, type[Event]], tuple[NetworkStatus, str]] 
 
 class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
     """before: the previous settings, which the kernel may still have while the network is created again. cursors: the
-    last allocated address of each subnet, so that a released address is not reused at once."""
+    last allocated address of each subnet, so that a released address is not reused at once. assigned: an IPAM plugin
+    has given the pools."""
 
     network_id: NetworkID
     status: NetworkStatus = NetworkStatus.ABSENT
@@ -206,6 +250,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
     settings: NetworkSettings = NetworkSettings(name="", driver="")
     before: NetworkSettings | None = None
     predefined: bool = False
+    assigned: bool = False
     endpoints: Mapping[ContainerID, Endpoint] = {}
     cursors: Mapping[str, str] = {}
     error: str = ""
@@ -237,6 +282,8 @@ def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
             return replace(
                 state, status=status, created_at=event.at, settings=event.settings, predefined=event.predefined
             )
+        case PoolsAssigned():
+            return replace(state, settings=replace(state.settings, pools=event.pools), assigned=True)
         case NetworkCreated():
             return replace(state, status=status, before=None)
         case NetworkRemoveRequested() | NetworkRemoved():
@@ -245,7 +292,7 @@ def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
             return replace(state, status=status, settings=event.settings, before=state.before or state.settings)
         case NetworkCreateFailed():
             return replace(state, status=status, error=event.error, fault=event.fault)
-        case EndpointAllocated():
+        case EndpointAllocated() | EndpointAssigned():
             endpoint = event.endpoint
             cursors = dict(state.cursors)
             for pool, address in zip(state.settings.pools, _addresses(state, endpoint), strict=True):
@@ -274,9 +321,11 @@ NetworkCommands = (
     CreateNetwork
     | RedefineNetwork
     | RetireNetwork
+    | AssignPools
     | ReportNetworkReady
     | ReportNetworkFailed
     | AllocateEndpoint
+    | AssignEndpoint
     | ReleaseEndpoint
     | RemoveNetwork
     | ReportNetworkRemoved
@@ -296,6 +345,8 @@ def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
         case RetireNetwork():
             idle = _is_idle_default(state) and state.status is NetworkStatus.READY
             return (NetworkRemoveRequested(at=command.at),) if idle else ()
+        case AssignPools():
+            return (PoolsAssigned(pools=command.pools),) if state.status is NetworkStatus.CREATING else ()
         case ReportNetworkReady():
             return (NetworkCreated(),) if state.status is NetworkStatus.CREATING else ()
         case ReportNetworkFailed():
@@ -303,6 +354,8 @@ def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
             return (failed,) if state.status is NetworkStatus.CREATING else ()
         case AllocateEndpoint():
             return _allocate(state, command)
+        case AssignEndpoint():
+            return _assign(state, command.endpoint)
         case ReleaseEndpoint():
             held = state.endpoints.get(command.container_id)
             if held is None:
@@ -342,29 +395,38 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         container_id=command.container_id,
         dns_names=command.dns_names,
     )
-    for pool in state.settings.pools:
+    for pool in state.settings.pools if state.settings.ipam_driver == DEFAULT_IPAM else ():
         six = ":" in pool.subnet
         if six and not command.ipv6:
             continue
         wanted = command.ipv6_address if six else command.address
         address = next_address(pool, taken, wanted, state.cursors.get(pool.subnet, ""))
-        prefix_length = int(pool.subnet.partition("/")[2])
-        gateway = default_gateway(pool) if state.settings.driver == BRIDGE.name else pool.gateway
-        if state.settings.driver == OVERLAY.name:
-            gateway = ""
-        if six:
-            endpoint = replace(endpoint, ipv6_address=address, ipv6_prefix_length=prefix_length, ipv6_gateway=gateway)
-        else:
-            endpoint = replace(
-                endpoint,
-                ipv4_address=address,
-                ipv4_prefix_length=prefix_length,
-                ipv4_gateway="" if state.settings.internal else gateway,
-            )
+        endpoint = addressed(endpoint, state.settings, pool, address, int(pool.subnet.partition("/")[2]))
     if state.settings.driver_record.own_mac:
         mac = command.mac_address or mac_address(endpoint.ipv4_address, command.seed)
         endpoint = replace(endpoint, mac_address=mac)
     return (EndpointAllocated(endpoint=endpoint),)
+
+
+def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address: str, prefix_length: int) -> Endpoint:
+    """Return the endpoint with an address of a pool, and with the gateway that belongs to it."""
+    gateway = default_gateway(pool) if settings.driver == BRIDGE.name else pool.gateway
+    if settings.driver == OVERLAY.name:
+        gateway = ""
+    if ":" in pool.subnet:
+        return replace(endpoint, ipv6_address=address, ipv6_prefix_length=prefix_length, ipv6_gateway=gateway)
+    gateway = "" if settings.internal else gateway
+    return replace(endpoint, ipv4_address=address, ipv4_prefix_length=prefix_length, ipv4_gateway=gateway)
+
+
+def _assign(state: NetworkState, endpoint: Endpoint) -> tuple[Event, ...]:
+    others = [held for held in state.endpoints.values() if held.endpoint_id != endpoint.endpoint_id]
+    if len(others) == len(state.endpoints):
+        raise Rejected(Reason.NOT_FOUND, f"endpoint {endpoint.endpoint_id} not found")
+    for address in filter(None, (endpoint.ipv4_address, endpoint.ipv6_address)):
+        if any(address in (held.ipv4_address, held.ipv6_address) for held in others):
+            raise Rejected(Reason.FORBIDDEN, f"Address already in use: the plugin has given {address} twice")
+    return (EndpointAssigned(endpoint=endpoint),)
 
 
 def _remove(state: NetworkState, command: RemoveNetwork) -> tuple[Event, ...]:

@@ -38,7 +38,7 @@ from engine.daemon.chronicle import Chronicle
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
 from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.plugins import LOG, VOLUME
+from engine.drivers.ports.plugins import LOG, NETWORK, VOLUME
 from engine.entropy import Entropy
 from engine.errors import LogDamaged
 from engine.eventlog.application import Application
@@ -210,7 +210,7 @@ class Engine:
         facts = self._drivers.host.facts()
         drivers = {
             "Log": sorted({*self._host_profile.rules.log_drivers, *self._drivers.plugins.active(LOG)}),
-            "Network": sorted(self._drivers.networks.drivers),
+            "Network": sorted({*self._drivers.networks.drivers, *self._drivers.plugins.active(NETWORK)}),
             "Volume": sorted({*self._host_profile.rules.volume_drivers, *self._drivers.plugins.active(VOLUME)}),
         }
         return NodeDescription(

@@ -56,7 +56,7 @@ class Reactors:
         self.plugins = PluginService(context, self.images.host_platform)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)
-        self.networks = NetworkService(context, self.reconcile.unrestored)
+        self.networks = NetworkService(context, network, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerService(context, network, self.mounts, self._other_ended)
         support = TaskSupport(create=create, images=self.images, network=network, describe=describe_node)

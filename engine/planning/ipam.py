@@ -8,7 +8,7 @@ daemon/network.go, libnetwork/ipams/defaultipam.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_network
 
 import msgspec
@@ -20,7 +20,7 @@ from engine.aggregates.values.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAY
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.links import parse_link
-from engine.aggregates.values.network_drivers import BRIDGE, HOST, NetworkDriver
+from engine.aggregates.values.network_drivers import BRIDGE, DEFAULT_IPAM, HOST, NULL_IPAM, OVERLAY, Available
 from engine.aggregates.values.subnet import (
     AddressPool,
     Pool,
@@ -54,16 +54,24 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
         return pools if pools or not six else (unique_local_pool(self.host_id),)
 
 
-def check_drivers(body: CreateNetworkBody, drivers: Mapping[str, NetworkDriver]) -> None:
-    """Raises Rejected for network drivers and IPAM drivers that do not exist."""
-    driver = body.driver or BRIDGE.name
+def check_drivers(body: CreateNetworkBody, available: Available) -> None:
+    """Raises Rejected for network drivers and IPAM drivers that do not exist, or not together."""
+    driver, drivers = body.driver or BRIDGE.name, available.drivers
     if driver in drivers and not drivers[driver].has_interfaces:
         raise Rejected(Reason.FORBIDDEN, f'only one instance of "{driver}" network is allowed')
     if driver not in drivers:
         raise Rejected(Reason.NOT_FOUND, f"could not find plugin {driver} in v1 plugin registry: plugin not found")
-    ipam = body.ipam.driver if body.ipam is not None else ""
-    if ipam not in ("", "default"):
+    ipam = body.ipam_driver
+    if ipam not in available.ipams:
         raise Rejected(Reason.NOT_FOUND, f"could not find plugin {ipam} in v1 plugin registry: plugin not found")
+    if ipam == NULL_IPAM and not drivers[driver].is_plugin:
+        raise Rejected(Reason.INVALID, f"ipv4 pool is empty: the driver {driver} needs addresses")
+    if ipam == NULL_IPAM and body.ipam is not None and body.ipam.config:
+        raise Rejected(Reason.INVALID, "null ipam driver does not handle specific address pool requests")
+    if ipam != DEFAULT_IPAM and driver == OVERLAY.name:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "overlay networks with an IPAM plugin are not implemented")
+    if drivers[driver].is_plugin and drivers[driver].scope == "global":
+        raise Rejected(Reason.NOT_IMPLEMENTED, f"plugin {driver} has the scope global, which is not implemented")
 
 
 def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
@@ -71,7 +79,8 @@ def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, Ne
     words."""
     parent = (body.options or {}).get("parent", "")
     for network_id, settings in networks:
-        if parent and body.driver == settings.driver and settings.options.get("parent") == parent:
+        is_same = body.driver == settings.driver and settings.options.get("parent") == parent
+        if parent and is_same and not settings.driver_record.is_plugin:
             name = f"{settings.driver_record.parent}{network_id[:12]}"
             raise Rejected(Reason.SYSTEM, f"network {name} is already using parent interface {parent}")
 
@@ -214,6 +223,8 @@ def check_wanted_addresses(network: NetworkState, wanted: EndpointIPAMConfig) ->
     """Static addresses are allowed only on a user's network with a subnet that contains them (NET-11)."""
     if network.predefined:
         raise Rejected(Reason.INVALID, "user specified IP address is supported on user defined networks only")
+    if network.settings.ipam_driver == NULL_IPAM:
+        raise Rejected(Reason.INVALID, "null ipam driver does not handle specific address requests")
     for address, family in ((wanted.ipv4_address, "IPv4"), (wanted.ipv6_address, "IPv6")):
         if address and not _holds(network, address, family):
             raise Rejected(Reason.INVALID, "no configured subnet or ip-range contain the IP address " + address)

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from engine.aggregates.values.network_drivers import DEFAULT_IPAM
+
 
 class IPAMConfigBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """One requested subnet. `auxiliary` is --aux-address in Docker's CLI."""
@@ -42,3 +44,7 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, kw_only=True, rename="pasca
     enable_ipv6: bool | None = msgspec.field(default=None, name="EnableIPv6")
     options: Mapping[str, str] | None = None
     labels: Mapping[str, str] | None = None
+
+    @property
+    def ipam_driver(self) -> str:
+        return (self.ipam.driver if self.ipam is not None else "") or DEFAULT_IPAM

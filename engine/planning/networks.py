@@ -6,11 +6,22 @@ the log. The caller passes in the destinations of the host's routes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.values.network_drivers import BRIDGE, DOCKERS, OVERLAY, NetworkDriver
+from engine.aggregates.values.network_drivers import (
+    BRIDGE,
+    BUILT_IN,
+    DEFAULT_IPAM,
+    DOCKERS,
+    NULL_IPAM,
+    OVERLAY,
+    Available,
+    NetworkDriver,
+)
 from engine.aggregates.values.subnet import AddressPool, Pool
 from engine.config.daemon import DaemonConfig
 from engine.planning import config_networks
@@ -19,6 +30,7 @@ from engine.planning.network_requests import CreateNetworkBody, IPAMBody
 from engine.projections.networks import Networks
 
 PREDEFINED_NAMES = frozenset({"bridge", "host", "none", "default"})
+_NULL_POOLS = (Pool(subnet="0.0.0.0/0"), Pool(subnet="::/0"))
 
 
 def is_for_swarm(body: CreateNetworkBody) -> bool:
@@ -26,7 +38,7 @@ def is_for_swarm(body: CreateNetworkBody) -> bool:
 
 
 class NewNetworks:
-    """networks: all existing ones. host_id: determines the host's own IPv6 pool. drivers: by name."""
+    """networks: all existing ones. host_id: determines the host's own IPv6 pool."""
 
     def __init__(
         self,
@@ -35,9 +47,7 @@ class NewNetworks:
         *,
         host_routes: Sequence[str],
         host_id: str,
-        drivers: Mapping[str, NetworkDriver] = DOCKERS,
     ) -> None:
-        self._drivers = drivers
         self._networks = networks
         self._daemon = daemon
         self._host_routes = tuple(host_routes)
@@ -55,20 +65,24 @@ class NewNetworks:
         if is_for_swarm(body):
             raise Rejected(Reason.FORBIDDEN, "only a manager can create a network of a swarm")
 
-    def settings(self, body: CreateNetworkBody) -> NetworkSettings:
-        """Return the settings for a body that `check` accepted. Raises Rejected."""
+    def configured(self, body: CreateNetworkBody) -> CreateNetworkBody:
+        """Return the request with the settings of its configuration network, if it names one. Raises Rejected."""
         source = config_networks.source_of(body)
-        if source:
-            body = config_networks.configured(body, self._config_network(source).settings)
+        return config_networks.configured(body, self._config_network(source).settings) if source else body
+
+    def settings(self, body: CreateNetworkBody, available: Available = BUILT_IN) -> NetworkSettings:
+        """Return the settings for a body that `check` accepted. Raises Rejected."""
+        source, body = config_networks.source_of(body), self.configured(body)
         driver = config_networks.DRIVER if body.config_only else body.driver or BRIDGE.name
         if not body.config_only:
-            subnets.check_drivers(body, self._drivers)
+            subnets.check_drivers(body, available)
             subnets.check_parent(body, [(state.network_id, state.settings) for state in self._networks])
         defaults = {} if source else self._daemon.default_network_opts.get(body.driver or BRIDGE.name, {})
         options = {**defaults, **(body.options or {})}
         enable_ipv4, enable_ipv6 = subnets.families(body, options)
         ipam = body.ipam or IPAMBody()
-        pools = self._pools(ipam, body.config_only, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+        facts = None if driver in DOCKERS else available.drivers[driver]
+        pools = self._pools(body, facts or DOCKERS[driver], enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
         subnets.check_default_gateways(driver, pools, internal=body.internal)
         settings = NetworkSettings(
             name=body.name,
@@ -78,13 +92,13 @@ class NewNetworks:
             attachable=body.attachable,
             enable_ipv4=enable_ipv4,
             enable_ipv6=enable_ipv6,
-            ipam_driver=ipam.driver or "default",
+            ipam_driver=body.ipam_driver,
             ipam_options=None if ipam.options is None else dict(ipam.options),
             options=options,
             labels=dict(body.labels or {}),
             config_only=body.config_only,
             config_from=source,
-            driver_facts=None if driver in DOCKERS else self._drivers[driver],
+            driver_facts=facts,
         )
         subnets.check_bridge(settings, [(state.network_id, state.settings) for state in self._networks])
         return settings
@@ -95,20 +109,31 @@ class NewNetworks:
             raise Rejected(Reason.NOT_FOUND, f'configuration network "{name}" does not exist')
         return found
 
-    def _pools(self, ipam: IPAMBody, config_only: bool, *, enable_ipv4: bool, enable_ipv6: bool) -> tuple[Pool, ...]:
-        if config_only:
-            return subnets.asked_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    def _pools(
+        self, body: CreateNetworkBody, driver: NetworkDriver, *, enable_ipv4: bool, enable_ipv6: bool
+    ) -> tuple[Pool, ...]:
+        ipam = body.ipam or IPAMBody()
+        asked = subnets.asked_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+        if body.config_only:
+            return asked
+        if body.ipam_driver != DEFAULT_IPAM:  # A plugin is asked later, by the reactor.
+            pools = _NULL_POOLS if body.ipam_driver == NULL_IPAM else asked
+            return tuple(pool for pool in pools if (enable_ipv6 if ":" in pool.subnet else enable_ipv4))
         configured = self._daemon.default_address_pools
         space = subnets.AddressSpace(
-            networks=tuple(self._taken()),
+            networks=taken_subnets(self._networks),
             host_routes=self._host_routes,
             pools=tuple(AddressPool(base=pool.base, size=pool.size) for pool in configured),
             host_id=self._host_id,
         )
-        return subnets.choose_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6, space=space)
+        named = {pool.gateway for pool in asked}
+        return tuple(
+            pool if pool.gateway in named or driver.has_gateway(six=":" in pool.subnet) else replace(pool, gateway="")
+            for pool in subnets.choose_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6, space=space)
+        )
 
-    def _taken(self) -> Iterable[str]:
-        """Yield the subnets of all networks, except configuration networks, which use none."""
-        for state in self._networks:
-            if not state.settings.config_only:
-                yield from (pool.subnet for pool in state.settings.pools)
+
+def taken_subnets(networks: Iterable[NetworkState]) -> tuple[str, ...]:
+    """Configuration networks use no subnet, and plugins say "any address" with the prefix length 0."""
+    pools = (pool for state in networks if not state.settings.config_only for pool in state.settings.pools)
+    return tuple(pool.subnet for pool in pools if not pool.subnet.endswith("/0"))

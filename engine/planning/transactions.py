@@ -20,6 +20,7 @@ from engine.aggregates.names import MoveName, NameKind, ReleaseName, ReserveName
 from engine.aggregates.network import AllocateEndpoint, NetworkSettings, NetworkState, ReleaseEndpoint
 from engine.aggregates.ports import ReleasePorts, ReservePorts
 from engine.aggregates.values.bridge_options import host_addresses, is_routed
+from engine.aggregates.values.config import EndpointConfig
 from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest
 from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
@@ -90,6 +91,19 @@ def connect(
     if not state.alive:
         return (intent,)
     return (intent, allocate(state, intent.attachment, network_id, EndpointID(endpoint_ids()), seed(6)))
+
+
+def add_gateway(
+    state: ContainerState, network: NetworkState, endpoint_id: EndpointID, seed: bytes, ephemeral: EphemeralRange
+) -> tuple[Command, ...]:
+    """Put a starting container on the gateway network, which then carries its ports."""
+    config = EndpointConfig(gw_priority=-1)
+    attachment = NetworkAttachment(name=network.settings.name, network_id=network.network_id, config=config)
+    return (
+        c.ReportGatewayNeeded(container_id=state.container_id, attachment=attachment),
+        allocate(state, attachment, network.network_id, endpoint_id, seed),
+        _reserve_ports(state, [(attachment, network)], ephemeral),
+    )
 
 
 def carrier(found: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:

@@ -18,6 +18,7 @@ LEDGERS = {
     "cluster",
     "content",
     "cursor",
+    "grants",
     "daemon",
     "drift",
     "name",

@@ -8,13 +8,21 @@ import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.subnet import Pool
+from engine.drivers.linux.network.joining import configuration, identity
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.client import decode
+from engine.drivers.plugins.networks import RemoteNetworks
+from engine.drivers.ports.network import Join, NetworkSpec
+from engine.drivers.ports.network_plugins import EndpointOptions, IpamDriver
 from engine.drivers.ports.plugins import LOG, VOLUME, Answer
 from engine.errors import PortError
 from tests.support.plugins import Stub
@@ -58,3 +66,41 @@ async def test_a_broken_plugin_fails_only_its_call(folder: Path) -> None:
 def test_any_response_is_an_answer_or_an_error(status: int, body: bytes) -> None:
     with contextlib.suppress(PortError):
         assert decode("Get", status, body, Answer) == Answer()
+
+
+WORDS = (
+    st.sampled_from(["10.0.0.1", "10.0.0.1/8", "::/0", "fe80::1%x", "1.1.1.1/33", "02:00:00:00:00:01", 1]) | st.text()
+)
+
+
+def some_of(*names: str, **others: st.SearchStrategy[object]) -> st.SearchStrategy[object]:
+    return st.fixed_dictionaries({}, optional=dict.fromkeys(names, WORDS) | others)
+
+
+@given(
+    some_of("Pool", "Address", Data=some_of("com.docker.network.gateway"))
+    | some_of(Interface=some_of("Address", "AddressIPv6", "MacAddress"))
+    | some_of("Gateway", "GatewayIPv6", InterfaceName=some_of("SrcName", "DstPrefix"))
+    | some_of(StaticRoutes=st.lists(some_of("Destination", "NextHop", "RouteType"), max_size=2))
+)
+def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer: object) -> None:
+    async def call(name: str, method: str, request: object, wanted: type[Answer]) -> Answer:
+        return decode(method, 200, json.dumps(answer).encode(), wanted)
+
+    async def attach() -> None:
+        plugins, options = RemoteNetworks(SimpleNamespace(find=None, call=call)), EndpointOptions()
+        with contextlib.suppress(PortError):
+            await plugins.request_address("a", "", "", {})
+            await plugins.request_pool(IpamDriver(name="a", address_space=""), Pool(subnet=""), {}, six=False)
+        with contextlib.suppress(PortError):
+            made = await plugins.create_endpoint(
+                "a", Endpoint(endpoint_id="e", network_id="n", container_id=""), options
+            )
+            joined, network = (
+                await plugins.join("a", made, "", options),
+                NetworkSpec(network_id="n", name="", driver="a"),
+            )
+            join = Join(network=network, endpoint=joined, interface="eth0", default_route=True)
+            assert identity(join, 1) and configuration(join, 1)
+
+    trio.run(attach)

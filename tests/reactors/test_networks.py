@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -53,7 +54,7 @@ async def test_a_network_that_is_removed_while_it_is_made_again_leaves_no_bridge
         ports=SimpleNamespace(networks=bridges),
         report=report,
     )
-    reactor = NetworkReactor(cast("Any", reactor_context), unrestored=[READY.network_id])
+    reactor = NetworkReactor(cast("Any", reactor_context), pytest.fail, unrestored=[READY.network_id])
     with trio.move_on_after(60):
         await reactor.run(0)
     assert reported.is_set()

@@ -368,7 +368,7 @@ async def running_engine(
             position = application.position
             for run in (
                 service.run,
-                NetworkReactor(reactor_context).run,
+                NetworkReactor(reactor_context, mock.sentinel.plugged).run,
                 VolumeReactor(reactor_context, VolumeMounts(reactor_context)).run,
             ):
                 await nursery.start(run, position)

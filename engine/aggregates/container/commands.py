@@ -243,6 +243,12 @@ class ReportConnected(ContainerCommand, frozen=True, kw_only=True):
     endpoint: Endpoint
 
 
+class ReportGatewayNeeded(ContainerCommand, frozen=True, kw_only=True):
+    """A network plugin has given a starting container no way out, so the container joins the gateway network too."""
+
+    attachment: NetworkAttachment
+
+
 class ReportConnectFailed(ContainerCommand, frozen=True, kw_only=True):
     network_id: str
     error: str

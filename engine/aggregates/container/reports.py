@@ -36,6 +36,7 @@ ReportCommand = (
     | c.ReportUpdated
     | c.ReportUpdateFailed
     | c.ReportConnected
+    | c.ReportGatewayNeeded
     | c.ReportConnectFailed
     | c.ReportDisconnected
     | c.ReportRemoved
@@ -101,6 +102,8 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
         case c.ReportConnected():
             request = next((a for a in state.connecting if a.network_id == command.network_id), None)
             return () if request is None else (e.ContainerConnected(attachment=request, endpoint=command.endpoint),)
+        case c.ReportGatewayNeeded():
+            return (e.ContainerConnected(attachment=command.attachment),) if state.starting else ()
         case c.ReportConnectFailed():
             if all(a.network_id != command.network_id for a in state.connecting):
                 return ()

@@ -17,6 +17,27 @@ class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     protocol: str = "tcp"
 
 
+class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """destination: CIDR. next_hop: "" if the destination is on the link."""
+
+    destination: str
+    next_hop: str = ""
+
+    @property
+    def is_default(self) -> bool:
+        return self.destination.endswith("/0")
+
+
+class PluginLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a network plugin has made for an endpoint. source: the interface on the host that the container gets, if
+    any. prefix: of its name inside. gateway_service: a container without a gateway is to get one from the engine."""
+
+    source: str = ""
+    prefix: str = ""
+    routes: tuple[Route, ...] = ()
+    gateway_service: bool = False
+
+
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container's endpoint on a network, as allocated. Addresses have no prefix length; it has its own field."""
 
@@ -31,6 +52,19 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ipv6_prefix_length: int = 0
     ipv6_gateway: str = ""
     dns_names: tuple[str, ...] = ()
+    link: PluginLink | None = None
+
+    @property
+    def source(self) -> str:
+        return self.link.source if self.link is not None else ""
+
+    @property
+    def routes(self) -> tuple[Route, ...]:
+        return self.link.routes if self.link is not None else ()
+
+    @property
+    def has_gateway(self) -> bool:
+        return bool(self.ipv4_gateway or self.ipv6_gateway) or any(route.is_default for route in self.routes)
 
 
 class PortRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -16,7 +16,8 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """scope: Docker's word for how far a network reaches. has_interfaces: whether containers get an interface; users
     cannot create networks of a driver without interfaces. own_mac: whether an endpoint has its own MAC address.
     publishes_ports: whether ports of the host can lead to its containers. parent: the prefix for the name of a parent
-    interface that the network creates itself; "" for a driver whose networks have no parent."""
+    interface that the network creates itself; "" for a driver whose networks have no parent. no_gateway: the
+    versions of IP for which a plugin wants no address set aside as the gateway."""
 
     name: str
     scope: str = "local"
@@ -24,7 +25,15 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     own_mac: bool = True
     publishes_ports: bool = False
     parent: str = ""
+    is_plugin: bool = False
+    no_gateway: tuple[int, ...] = ()
 
+    def has_gateway(self, *, six: bool) -> bool:
+        return (6 if six else 4) not in self.no_gateway
+
+
+DEFAULT_IPAM, NULL_IPAM = "default", "null"
+"""The built-in sources of addresses. The second gives none, for network plugins that have their own."""
 
 BRIDGE = NetworkDriver(name="bridge", publishes_ports=True)
 HOST = NetworkDriver(name="host", has_interfaces=False, own_mac=False)
@@ -43,6 +52,16 @@ OVERLAY_BRIDGE = "ob-"
 """With a network's short id, the name of its bridge."""
 MTU_OPTION = "com.docker.network.driver.mtu"
 VXLAN_BYTES, _WIREGUARD_BYTES = 50, 60
+
+
+class Available(msgspec.Struct, frozen=True, kw_only=True):
+    """The network drivers and IPAM drivers that a new network can have, by name."""
+
+    drivers: Mapping[str, NetworkDriver]
+    ipams: frozenset[str] = frozenset({DEFAULT_IPAM, NULL_IPAM})
+
+
+BUILT_IN = Available(drivers=DOCKERS)
 
 
 def is_encrypted(options: Mapping[str, str]) -> bool:

@@ -19,15 +19,15 @@ from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
 from engine.aggregates.values.volume_drivers import PLUGIN, of_plugin
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.api.context import ApiContext
-from engine.drivers.ports.plugins import LOG, VOLUME, Answer, VolumeAnswer
-from engine.errors import Fault, PortError
+from engine.drivers.ports.plugins import LOG, VOLUME, Answer, VolumeAnswer, exists
+from engine.errors import PortError
 
 
 async def facts_for_volumes(context: ApiContext, drivers: Iterable[str]) -> RuleFacts:
     """Return the facts, with a record for each of these drivers that is a plugin. Raises PortError if one fails."""
     facts = context.facts
     for name in {*drivers} - {"", *facts.volume_drivers}:
-        if not await _exists(context, name, VOLUME):
+        if not await exists(context.ports.plugins, name, VOLUME):
             break  # the rules refuse the request
         facts = replace(facts, volume_drivers={**facts.volume_drivers, name: of_plugin(name)})
     return facts
@@ -41,20 +41,10 @@ async def facts_for_container(context: ApiContext, host: HostConfig, cause: Caus
     for name in (*(mount.source for mount in mounts), *(bind.partition(":")[0] for bind in host.binds or ())):
         await adopt(context, name, cause)
     log = host.log_config.type or context.config.log_driver
-    if log not in ("none", *facts.log_drivers) and await _exists(context, log, LOG):
+    if log not in ("none", *facts.log_drivers) and await exists(context.ports.plugins, log, LOG):
         options = frozenset({*(host.log_config.config or ()), *context.config.log_opts})  # the plugin checks them
         facts = replace(facts, log_drivers={**facts.log_drivers, log: LogDriver(name=log, options=options)})
     return facts
-
-
-async def _exists(context: ApiContext, name: str, kind: str) -> bool:
-    try:
-        await context.ports.plugins.find(name, kind)
-    except PortError as error:
-        if error.fault is not Fault.NOT_FOUND:
-            raise
-        return False
-    return True
 
 
 async def create(context: ApiContext, command: CreateVolume) -> None:

@@ -15,6 +15,7 @@ from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.api.context import ApiContext, SwarmManager
+from engine.drivers.ports.drivers import network_drivers
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.networks import PREDEFINED_NAMES
@@ -81,7 +82,9 @@ class SwarmNetworks:
         if local is not None and not local.settings.of_swarm:
             raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
         config_networks.check(body)
-        ipam.check_drivers(body, context.ports.networks.drivers)
+        ipam.check_drivers(
+            body, await network_drivers(context.ports, body.driver, body.ipam_driver, body.options or {})
+        )
         network_id = NetworkID(new_id(context.entropy.token(ID_BYTES)))
         for _ in range(ATTEMPTS):
             commands = create_swarm_network(self._views, body, network_id, context.clock.now_ns())

@@ -272,7 +272,8 @@ class NetworkRoutes:
         after = await self._container_settled(container.container_id, lambda now: network_id not in now.disconnecting)
         names = {each.name for each in after.networks}
         others = filter(None, map(self._context.views.networks.named, names))
-        if GATEWAY_NETWORK in names - {after.host.network_mode} and not any(each.settings.of_swarm for each in others):
+        is_needed = any(each.settings.of_swarm or each.settings.driver_record.is_plugin for each in others)
+        if GATEWAY_NETWORK in names - {after.host.network_mode} and not is_needed:
             await self.disconnect(GATEWAY_NETWORK, body, cause)
 
     def _left(self, name: str, container: ContainerState, *, force: bool) -> tuple[str, str]:

@@ -19,7 +19,7 @@ from engine.api.http.request import current_request
 from engine.api.http.responses import json_body, json_response
 from engine.api.shapes import swarm as swarm_shapes
 from engine.api.shapes import system as shapes
-from engine.drivers.ports.plugins import LOG, VOLUME
+from engine.drivers.ports.plugins import LOG, NETWORK, VOLUME
 from engine.oci import cdi
 from engine.planning.swarm import SwarmStatus
 
@@ -72,7 +72,7 @@ def blueprint(context: ApiContext) -> Blueprint:
             listeners=context.views.events.listeners,
             log_drivers=tuple(sorted({*context.facts.log_drivers, *context.ports.plugins.active(LOG)})),
             volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.ports.plugins.active(VOLUME)})),
-            network_drivers=tuple(sorted(context.ports.networks.drivers)),
+            network_drivers=tuple(sorted({*context.ports.networks.drivers, *context.ports.plugins.active(NETWORK)})),
             init_path=context.init_path,
             damage=(*context.damage(), *invalid),
             devices=tuple(cdi.by_name(specifications)),

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from engine.aggregates.values.go_json import fold
-from engine.drivers.ports.plugins import A
+from engine.drivers.ports.plugins import A, PluginRefused
 from engine.errors import Fault, PortError
 
 MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"
@@ -67,8 +67,8 @@ def decode(method: str, status: int, body: bytes, wanted: type[A]) -> A:
     try:
         answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, wanted), wanted)
     except (msgspec.MsgspecError, RecursionError) as error:
-        words = f"invalid response: {error}" if status == 200 else text
-        raise PortError(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", fault=fault) from error
-    if answer.err or status != 200:
-        raise PortError(method, f"{method}: {(answer.err or text)[:MESSAGE_LENGTH_MAX]}", fault=fault)
+        kind, words = (PortError, f"invalid response: {error}") if status == 200 else (PluginRefused, text)
+        raise kind(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", fault=fault) from error
+    if answer.refusal or status != 200:
+        raise PluginRefused(method, f"{method}: {(answer.refusal or text)[:MESSAGE_LENGTH_MAX]}", fault=fault)
     return answer

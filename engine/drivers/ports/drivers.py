@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
 import trio
 
+from engine.aggregates.values.network_drivers import DEFAULT_IPAM, NULL_IPAM, Available
 from engine.config.daemon import DaemonConfig
 from engine.drivers.ports.build_trees import BuildTrees
 from engine.drivers.ports.drift import Inspector
@@ -16,7 +17,7 @@ from engine.drivers.ports.identities import HostDevices, Identities
 from engine.drivers.ports.logs import Logs
 from engine.drivers.ports.network import Networks, Resolver, Sandboxes
 from engine.drivers.ports.peers import PeerNetwork
-from engine.drivers.ports.plugins import PluginFiles, Plugins
+from engine.drivers.ports.plugins import IPAM, NETWORK, PluginFiles, Plugins, exists
 from engine.drivers.ports.registry import Registry
 from engine.drivers.ports.repositories import Repositories
 from engine.drivers.ports.runtime import Meter, Runtime, Streams
@@ -31,6 +32,7 @@ from engine.drivers.ports.storage import (
 from engine.drivers.ports.volume import HostPaths, Volumes
 
 if TYPE_CHECKING:
+    from engine.drivers.ports.network_plugins import NetworkPlugins
     from engine.drivers.ports.swarm import SwarmDrivers
 
 
@@ -66,6 +68,8 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     registry: Registry
     plugins: Plugins
     plugin_files: PluginFiles
+    network_plugins: Callable[[], NetworkPlugins]
+    """Loads the driver."""
     repositories: Repositories
     peers: PeerNetwork
     swarm: Callable[[], SwarmDrivers]
@@ -76,3 +80,13 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     """Applies a reloaded configuration."""
     end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     """Ends the processes of drivers that would outlive the engine, and all containers with them."""
+
+
+async def network_drivers(ports: Drivers, driver: str, ipam: str, options: Mapping[str, str]) -> Available:
+    """Return the built-in drivers, and the two that a new network names if they are plugins. Raises PortError."""
+    drivers, ipams = dict(ports.networks.drivers), {DEFAULT_IPAM, NULL_IPAM}
+    if driver and driver not in drivers and await exists(ports.plugins, driver, NETWORK):
+        drivers[driver] = await ports.network_plugins().network_driver(driver, options)
+    if ipam and ipam not in ipams and await exists(ports.plugins, ipam, IPAM):
+        ipams.add(ipam)
+    return Available(drivers=drivers, ipams=frozenset(ipams))

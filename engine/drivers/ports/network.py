@@ -19,11 +19,12 @@ from engine.aggregates.values.network_drivers import NetworkDriver
 
 class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A network to create. driver: its name. subnets: CIDR. gateways: addresses. options: Docker's names
-    (`com.docker.network.bridge.name`, ...)."""
+    (`com.docker.network.bridge.name`, ...). of_plugin: a plugin makes the network and its endpoints' interfaces."""
 
     network_id: NetworkID
     name: str
     driver: str
+    of_plugin: bool = False
     internal: bool = False
     subnets: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
@@ -131,6 +132,10 @@ class Sandboxes(Protocol):
     async def enter(self, container_id: ContainerID, pid: int) -> int:
         """Return an fd of the namespace of a running container's first process. The caller closes it. Raises PortError
         if the process has ended."""
+        ...
+
+    def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
+        """Keep a namespace until an endpoint leaves, and return a path by which a plugin can enter it."""
         ...
 
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:

@@ -11,6 +11,7 @@ import msgspec
 from engine.aggregates.values.descriptor import Descriptor
 from engine.errors import Fault, PortError
 
+NETWORK, IPAM = "networkdriver", "ipamdriver"
 AUTHORIZATION, VOLUME, LOG = "authz", "volumedriver", "logdriver"
 """Kinds of plugins, in lower case as in `docker.volumedriver/1.0`."""
 SOCKETS, PIPES = "/run/docker/plugins", "/run/docker/logging"
@@ -21,6 +22,14 @@ class Answer(msgspec.Struct, frozen=True, rename="pascal"):
     """What every response may have. Subclasses add the fields of a method."""
 
     err: str = ""
+
+    @property
+    def refusal(self) -> str:
+        return self.err
+
+
+class PluginRefused(PortError):  # noqa: N818 - it says what happened
+    """The plugin has answered with an error. After other errors it is unknown what the plugin has done."""
 
 
 class _Volume(msgspec.Struct, frozen=True, rename="pascal"):
@@ -137,3 +146,14 @@ class PluginFiles(Protocol):
 
 def not_found(name: str) -> PortError:
     return PortError("find plugin", f'plugin "{name}" not found', fault=Fault.NOT_FOUND)
+
+
+async def exists(plugins: Plugins, name: str, kind: str) -> bool:
+    """Raises PortError if the plugin's handshake fails."""
+    try:
+        await plugins.find(name, kind)
+    except PortError as error:
+        if error.fault is not Fault.NOT_FOUND:
+            raise
+        return False
+    return True

@@ -54,6 +54,8 @@ def create_swarm_network(
         attachable=body.attachable,
         enable_ipv4=enable_ipv4,
         enable_ipv6=enable_ipv6,
+        ipam_driver=body.ipam_driver,
+        ipam_options=asked.options or None,
         options=options,
         labels=dict(body.labels or {}),
         config_from=config_networks.source_of(body),

@@ -192,6 +192,8 @@ class StepProcesses:
             return None  # `--bridge=none`
         if found is None:
             raise Rejected(Reason.NOT_FOUND, f"network {name} not found")
+        if found.settings.has_plugins:
+            raise Rejected(Reason.NOT_IMPLEMENTED, "builds on a network with plugins are not implemented")
         return found if found.settings.driver_record.has_interfaces else None
 
     @asynccontextmanager

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
@@ -19,11 +21,15 @@ from engine.reactors.containers.etc_files import EtcFiles
 from engine.reactors.containers.legacy_links import LegacyLinks
 from engine.reactors.containers.network_joins import joins, joins_of
 
+if TYPE_CHECKING:
+    from engine.reactors.networks.plugged import PluggedNetworks
+
 
 class ContainerNetwork:
     """One instance per engine, which all containers share."""
 
     def __init__(self, context: ReactorContext) -> None:
+        self._context = context
         self._networks = context.views.networks
         self._resolver = context.ports.resolver
         self.sandboxes = context.ports.sandboxes
@@ -34,6 +40,24 @@ class ContainerNetwork:
         self.names = Names(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)
+
+    @cached_property
+    def plugged(self) -> PluggedNetworks:
+        """Loaded for the first network that has plugins."""
+        from engine.reactors.networks.plugged import PluggedNetworks
+
+        return PluggedNetworks(self._context)
+
+    def has_plugins(self, endpoint: Endpoint) -> bool:
+        network = self._networks.get(endpoint.network_id)
+        return network is not None and network.settings.has_plugins
+
+    async def join(self, state: ContainerState, netns_fd: int, planned: Sequence[Join]) -> None:
+        """Give a namespace these endpoints, with their ports. Raises PortError."""
+        await self.sandboxes.join(state.container_id, netns_fd, planned)
+        for join in planned:
+            if join.network.of_plugin and join.default_route:
+                await self.plugged.publish(state, join)
 
     def planned(
         self, state: ContainerState, endpoints: Sequence[Endpoint], ports: tuple[PublishedPort, ...]
@@ -48,7 +72,7 @@ class ContainerNetwork:
     ) -> None:
         """Join a new namespace to its networks, and serve names in it. Raises PortError."""
         if planned:
-            await self.sandboxes.join(state.container_id, netns_fd, planned)
+            await self.join(state, netns_fd, planned)
         await self.names.serve(state, netns_fd, endpoints)
         if vips := self._vips_of(endpoints):
             await self._swarm().overlays.balance(netns_fd, vips)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
 import trio
 from msgspec.structs import replace
@@ -15,9 +17,10 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import NETWORK
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Rejected
 from engine.aggregates.network import ReleaseEndpoint
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment
-from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.aggregates.values.ids import NetworkID
 from engine.drivers.ports.network import Join
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext
@@ -32,6 +35,7 @@ NAME = "lifecycle"
 class NetworkConnections:
     def __init__(self, context: ReactorContext, network: ContainerNetwork) -> None:
         self._context = context
+        self._network = network
         self._sandboxes = network.sandboxes
         self._names = network.names
         self._legacy_links = network.legacy_links
@@ -43,11 +47,22 @@ class NetworkConnections:
         request = next((request for request in state.connecting if request.network_id == network_id), None)
         if request is None:
             return  # The container has ended or was disconnected in the meantime, which also removed the request.
+        plugged: list[Join] = []
         try:
             endpoint = self._endpoint(effect)
+            if self._network.has_plugins(endpoint):
+                plugged = [*joins((endpoint,), (), (), self._context.views.networks)]
+                async with self._namespace(state) as netns_fd:
+                    await self._network.plugged.attach(state, endpoint, netns_fd, correlation)
+                endpoint = self._endpoint(effect)
+                plugged = [replace(join, endpoint=endpoint) for join in plugged]
             await self._make(request, endpoint)
             await self._legacy_links.update_linking_containers(state)
-        except PortError as error:
+        except (PortError, Rejected) as error:
+            if plugged:
+                await self._sandboxes.leave(effect.container_id, plugged, sandbox_gone=False)
+                with suppress(PortError):  # The endpoint may have taken the default route already.
+                    await self._move_default_route(state, network_id)
             await self._context.report(
                 NAME,
                 correlation,
@@ -60,7 +75,10 @@ class NetworkConnections:
             correlation,
             c.ReportConnected(container_id=effect.container_id, network_id=network_id, endpoint=endpoint),
         )
-        await self._names.serve_running(self._context.container(effect.container_id))
+        state = self._context.container(effect.container_id)
+        if plugged and endpoint not in state.endpoints:  # The container has ended meanwhile.
+            await self._sandboxes.leave(effect.container_id, plugged, sandbox_gone=False)
+        await self._names.serve_running(state)
 
     async def unlinked(self, state: ContainerState) -> None:
         """Close the ports of a removed link, if the container runs."""
@@ -93,12 +111,14 @@ class NetworkConnections:
             prefix = mine.interface.rstrip("0123456789")
             interface = await self._sandboxes.free_interface(state.container_id, state.pid, prefix)
             mine = replace(mine, interface=interface)
-        await self._in_namespace(state.pid, state.container_id, mine)
+        async with self._namespace(state) as netns_fd:
+            await self._network.join(state, netns_fd, (mine,))
 
-    async def _in_namespace(self, pid: int, container_id: ContainerID, join: Join) -> None:
-        netns_fd = await self._sandboxes.enter(container_id, pid)
+    @asynccontextmanager
+    async def _namespace(self, state: ContainerState) -> AsyncIterator[int]:
+        netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
         try:
-            await self._sandboxes.join(container_id, netns_fd, (join,))
+            yield netns_fd
         finally:
             os.close(netns_fd)
 
@@ -110,11 +130,8 @@ class NetworkConnections:
         gateway = next((join for join in planned if join.default_route), None)
         if gateway is None or not state.pid:
             return
-        netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
-        try:
+        async with self._namespace(state) as netns_fd:
             await self._sandboxes.route(state.container_id, netns_fd, gateway)
-        finally:
-            os.close(netns_fd)
 
     async def leave(self, effect: effects.LeaveNetwork, correlation: str) -> None:
         state = self._context.container(effect.container_id)

@@ -29,6 +29,7 @@ def spec_of(state: NetworkState) -> NetworkSpec:
         network_id=state.network_id,
         name=settings.name,
         driver=settings.driver,
+        of_plugin=settings.driver_record.is_plugin,
         internal=settings.internal,
         subnets=tuple(pool.subnet for pool in settings.pools),
         gateways=tuple(pool.gateway for pool in settings.pools),
@@ -61,7 +62,7 @@ def joins(
             found.append((endpoint, network))
     gateway = _gateway(found, requests)
     wished = [_options(network, requests) for _, network in found]
-    named = _interfaces([network for _, network in found], [endpoint_options.interface_name(each) for each in wished])
+    named = _interfaces(found, [endpoint_options.interface_name(each) for each in wished])
     return tuple(
         Join(
             network=spec_of(network),
@@ -82,13 +83,15 @@ def _options(network: NetworkState, requests: Mapping[str, NetworkAttachment]) -
     return (request.config.driver_opts or {}) if request is not None else {}
 
 
-def _interfaces(networks: Sequence[NetworkState], asked: Sequence[str]) -> list[str]:
+def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], asked: Sequence[str]) -> list[str]:
     """Return a name for each endpoint's interface: the requested one, else the network's prefix with the endpoint's
     number, or with the next free number."""
     taken = {name for name in asked if name}
     found: list[str] = []
-    for index, (network, name) in enumerate(zip(networks, asked, strict=True)):
+    for index, ((endpoint, network), name) in enumerate(zip(joined, asked, strict=True)):
         prefix = network.settings.options.get(endpoint_options.PREFIX, "") or endpoint_options.DEFAULT_PREFIX
+        if endpoint.link is not None:
+            prefix = endpoint.link.prefix or prefix
         number = index
         while not name:
             name = "" if f"{prefix}{number}" in taken else f"{prefix}{number}"
@@ -126,10 +129,16 @@ def carrier_of(planned: Iterable[Join]) -> str:
 
 def _gateway(found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment]) -> str:
     """Return the endpoint id with the default route, or "" if every network is internal."""
-
-    pairs = [(requests.get(network.network_id) or NO_WISH, network) for _, network in found]
+    outward = [network for endpoint, network in found if endpoint.link is None or endpoint.has_gateway]
+    pairs = [(requests.get(network.network_id) or NO_WISH, network) for network in outward]
     network = carrier(pairs)
     return next((endpoint.endpoint_id for endpoint, each in found if each is network), "")
+
+
+def needs_gateway(planned: Sequence[Join]) -> bool:
+    """Whether a plugin leaves it to the engine to give the container a way out. Source: moby needDefaultGW."""
+    asked = any(it.endpoint.link and it.endpoint.link.gateway_service and not it.network.internal for it in planned)
+    return asked and not any(join.default_route for join in planned)
 
 
 def name_records(network: NetworkState, names: Mapping[str, str]) -> tuple[NameRecord, ...]:

@@ -41,7 +41,7 @@ from engine.reactors.containers import plan as effects
 from engine.reactors.containers.log_plugins import LogPlugins
 from engine.reactors.containers.log_spec import log_spec
 from engine.reactors.containers.network import ContainerNetwork
-from engine.reactors.containers.network_joins import started
+from engine.reactors.containers.network_joins import needs_gateway, started
 from engine.reactors.containers.oci_process import Processes, Sandboxing
 from engine.reactors.tasks import retry_until_done
 
@@ -97,7 +97,7 @@ class Starts:
         self, state: ContainerState, pid: int, endpoints: tuple[Endpoint, ...], ports: tuple[PublishedPort, ...]
     ) -> Command:
         now = self._context.clock.now_ns()
-        return started(state, endpoints, ports, self._context.views.networks, pid=pid, at=now)
+        return started(self._with_networks(state), endpoints, ports, self._context.views.networks, pid=pid, at=now)
 
     def _failed(self, state: ContainerState, error: str, exit_code: int, port_user: str = "") -> tuple[Command, ...]:
         """Return the failure, and the release of everything that the start held."""
@@ -109,7 +109,7 @@ class Starts:
             exit_code=exit_code or UNEXECUTABLE,
             port_user=port_user,
         )
-        return (report, *transactions.release(state, self._context.views.networks.lookup))
+        return (report, *transactions.release(self._with_networks(state), self._context.views.networks.lookup))
 
     async def _port_user(self, state: ContainerState, error: PortError | Rejected) -> str:
         """Return the program whose port made a start fail, or "". Docker's message does not name it."""
@@ -203,35 +203,39 @@ class Starts:
         avoid = self._ephemeral.avoid
         for _ in range(PORT_ATTEMPTS - 1):
             try:
-                return await self._perform(state)
+                return await self._perform(state, correlation)
             except PortError as error:
                 avoid |= {port.host_port for port in self._held(state)[1]}
                 others = transactions.other_ports(
-                    state, replace(self._ephemeral, avoid=avoid), self._context.views.networks.lookup
+                    self._with_networks(state),
+                    replace(self._ephemeral, avoid=avoid),
+                    self._context.views.networks.lookup,
                 )
                 if error.errno != errno.EADDRINUSE or not others:
                     raise
                 await self._context.report(NAME, correlation, *others)
-        return await self._perform(state)
+        return await self._perform(state, correlation)
 
-    async def _perform(self, state: ContainerState) -> tuple[int, tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
-        endpoints, ports = self._held(state)
-        planned = self._network.planned(state, endpoints, ports)
+    async def _perform(
+        self, state: ContainerState, correlation: str
+    ) -> tuple[int, tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
         try:
-            pid = await self._launch(state, endpoints, planned)
+            pid = await self._launch(state, correlation)
         except Exception:
             # This happens before the failure is reported, because the report releases the addresses and ports. An
             # earlier attempt that a crash interrupted may have made more changes than this one.
-            await retry_until_done(partial(self._undo, state, planned), f"cannot release the network of {state.name}")
+            await retry_until_done(partial(self._undo, state), f"cannot release the network of {state.name}")
             raise
         except BaseException:
             with trio.CancelScope(shield=True), contextlib.suppress(PortError):
-                await self._undo(state, planned)
+                await self._undo(state)
             raise
-        return pid, endpoints, ports
+        return pid, *self._held(state)
 
-    async def _launch(self, state: ContainerState, endpoints: tuple[Endpoint, ...], planned: tuple[Join, ...]) -> int:
+    async def _launch(self, state: ContainerState, correlation: str) -> int:
         """Start the process with everything that it needs. Return its pid."""
+        endpoints, ports = self._held(state)
+        planned = self._network.planned(state, endpoints, ports)
         self._network.legacy_links.check(state, endpoints)
         rootfs = await self._rootfs.prepare(
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
@@ -240,6 +244,9 @@ class Starts:
         sandboxing = await self._open(state, joined=bool(planned))
         try:
             if sandboxing.netns_fd >= 0:
+                if any(map(self._network.has_plugins, endpoints)):
+                    await self._attach(state, sandboxing.netns_fd, correlation)
+                    endpoints, planned = self._held(state)[0], self._planned(state)
                 await self._network.connect(state, sandboxing.netns_fd, endpoints, planned)
             files = await self._network.etc.write(state, endpoints)
             await self._network.legacy_links.update_linking_containers(state)
@@ -266,14 +273,28 @@ class Starts:
             if sandboxing.netns_fd >= 0:
                 os.close(sandboxing.netns_fd)
 
-    async def _undo(self, state: ContainerState, planned: tuple[Join, ...]) -> None:
+    async def _attach(self, state: ContainerState, netns_fd: int, correlation: str) -> None:
+        """Have plugins complete the endpoints that the intent allocated."""
+        for endpoint in filter(self._network.has_plugins, self._held(state)[0]):
+            await self._network.plugged.attach(state, endpoint, netns_fd, correlation)
+        if needs_gateway(self._planned(state)):
+            await self._network.plugged.add_gateway(state, correlation)
+
+    async def _undo(self, state: ContainerState) -> None:
         """The namespace itself disappears with its last descriptor."""
-        await self._network.disconnect(state.container_id, planned, sandbox_gone=True)
+        await self._network.disconnect(state.container_id, self._planned(state), sandbox_gone=True)
+
+    def _with_networks(self, state: ContainerState) -> ContainerState:
+        """Return the state with its present networks: `_attach` may have added one."""
+        return replace(state, networks=self._context.container(state.container_id).networks)
+
+    def _planned(self, state: ContainerState) -> tuple[Join, ...]:
+        return self._network.planned(self._with_networks(state), *self._held(state))
 
     def _held(self, state: ContainerState) -> tuple[tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
         """Return what the intent's transaction allocated, in the order of the container's networks."""
         found: list[Endpoint] = []
-        for attachment in state.networks:
+        for attachment in self._context.container(state.container_id).networks:
             network = self._context.views.networks.lookup(attachment.network_id or attachment.name)
             endpoint = network.endpoints.get(state.container_id) if network is not None else None
             if endpoint is not None:

@@ -6,12 +6,14 @@ from collections.abc import Collection
 
 import trio
 
-from engine.aggregates.catalog import NETWORK
+from engine.aggregates.catalog import GRANTS, NETWORK
 from engine.aggregates.values.ids import NetworkID
 from engine.config.daemon import ConfigError
 from engine.reactors.base import ReactorContext
+from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.networks.default_networks import ensure_default_networks
 from engine.reactors.networks.reactor import NetworkReactor
+from engine.reactors.tasks import KeyedTasks
 
 
 class NetworkService:
@@ -20,10 +22,10 @@ class NetworkService:
     host_routes: tuple[str, ...] = ()
     """Destinations that the host reached when the engine started. Set when this runs."""
 
-    def __init__(self, context: ReactorContext, unrestored: Collection[NetworkID]) -> None:
+    def __init__(self, context: ReactorContext, network: ContainerNetwork, unrestored: Collection[NetworkID]) -> None:
         """unrestored: see `NetworkReactor`."""
         self._context = context
-        self._reactor = NetworkReactor(context, unrestored)
+        self._reactor = NetworkReactor(context, lambda: network.plugged, unrestored)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the log from `after`. `started` is called when the default networks can be joined. Raises ConfigError
@@ -32,6 +34,9 @@ class NetworkService:
         defaults = await ensure_default_networks(self._context, host_routes=self.host_routes)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._reactor.run, after)
+            for key in self._context.application.live(GRANTS):
+                if self._context.views.networks.get(key) is None:
+                    self._reactor.catch_up(KeyedTasks(nursery), key)
             for name, network_id in defaults.items():
                 settled = await self._context.pump.until(NETWORK, network_id, lambda state: state.settled)
                 if settled.error:

@@ -37,9 +37,7 @@ if TYPE_CHECKING:
     from engine.reactors.plugins.process import PluginProcess
 
 logger = logging.getLogger("ishmael.plugins")
-_UNSUPPORTED = frozenset(
-    {"networkdriver", "ipamdriver", "metricscollector", "csinode", "csicontroller", "secretprovider"}
-)
+_UNSUPPORTED = frozenset({"metricscollector", "csinode", "csicontroller", "secretprovider"})
 
 
 class PluginService:
@@ -254,6 +252,7 @@ class PluginService:
         views, used = self._context.views, {*self._config.authorization_plugins}
         if not force:
             used |= {self._config.log_driver, *(volume.driver for volume in views.volumes)}
+            used |= {name for each in views.networks for name in (each.settings.driver, each.settings.ipam_plugin)}
             used |= {each.host.log_config.type for each in views.containers if each.alive or each.starting}
         if used.intersection(_names(state)):
             raise Rejected(Reason.CONFLICT, f"plugin {state.name} is in use")

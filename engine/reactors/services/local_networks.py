@@ -16,6 +16,7 @@ from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.values.bridge_options import BRIDGE_NAME
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.drivers.ports.drivers import network_drivers
 from engine.errors import PortError
 from engine.planning.network_requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.networks import NewNetworks
@@ -35,10 +36,13 @@ class LocalNetworks:
         self._context = context
         self._networks = context.views.networks
 
-    async def ensure_gateway(self) -> None:
-        """As with Docker, a user may create this network beforehand to choose its subnet."""
+    async def ensure_gateway(self, *, of_swarm: bool = True) -> None:
+        """As with Docker, a user may create this network beforehand to choose its subnet. of_swarm: it ends with
+        the node's membership."""
         if self._networks.named(GATEWAY_NETWORK) is None:
-            await self._create(NetworkID(self._context.entropy.hex_id()), await self._planned(GATEWAY), predefined=True)
+            await self._create(
+                NetworkID(self._context.entropy.hex_id()), await self._planned(GATEWAY), predefined=of_swarm
+            )
 
     async def ensure(self, network: SwarmNetworkState) -> None:
         """Does nothing while the copy of a removed network with the same name still has containers."""
@@ -70,9 +74,10 @@ class LocalNetworks:
     async def _planned(self, body: CreateNetworkBody) -> NetworkSettings:
         context, port = self._context, self._context.ports.networks
         routes = await port.host_subnets()
-        return NewNetworks(
-            self._networks, context.config, host_routes=routes, host_id=context.engine_id, drivers=port.drivers
-        ).settings(body)
+        planning = NewNetworks(self._networks, context.config, host_routes=routes, host_id=context.engine_id)
+        whole = planning.configured(body)
+        available = await network_drivers(context.ports, whole.driver, whole.ipam_driver, whole.options or {})
+        return planning.settings(body, available)
 
     async def _create(self, network_id: NetworkID, settings: NetworkSettings, *, predefined: bool = False) -> None:
         create = CreateNetwork(
@@ -100,7 +105,7 @@ def _request(settings: NetworkSettings) -> CreateNetworkBody:
     pools = tuple(IPAMConfigBody(**msgspec.structs.asdict(pool)) for pool in settings.pools)
     return replace(
         body,
-        ipam=IPAMBody(config=pools),
+        ipam=IPAMBody(driver=settings.ipam_driver, options=settings.ipam_options, config=pools),
         options=settings.options,
         enable_ipv4=settings.enable_ipv4,
         enable_ipv6=settings.enable_ipv6,

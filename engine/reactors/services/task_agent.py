@@ -180,9 +180,12 @@ async def clear_node(context: ReactorContext, support: TaskSupport) -> None:
             for task_id in sorted(local_tasks(context)):
                 nursery.start_soon(remove_task, context, TaskID(task_id), LEAVE_S)
     for container in context.views.containers:
+        has_plugin = any(each.link is not None and each.link.gateway_service for each in container.endpoints)
         for attachment in container.networks:
             network = context.views.networks.get(attachment.network_id) or context.views.networks.named(attachment.name)
-            if network is not None and (network.settings.of_swarm or attachment.name == GATEWAY_NETWORK):
+            if network is not None and (
+                network.settings.of_swarm or (attachment.name == GATEWAY_NETWORK and not has_plugin)
+            ):
                 key = container.container_id
                 leave = DisconnectContainer(
                     container_id=key, at=context.clock.now_ns(), network_id=network.network_id, name=attachment.name

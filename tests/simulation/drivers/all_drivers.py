@@ -9,6 +9,7 @@ import trio
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.values.platform import Platform
 from engine.drivers.plugins.catalog import HostPlugins
+from engine.drivers.plugins.networks import RemoteNetworks
 from engine.drivers.ports.drivers import Drivers
 from engine.oci.spec import HostTraits
 from engine.planning.transactions import EphemeralRange
@@ -61,6 +62,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
     absent = cast(Any, None)  # not used by simulated clients
     return Drivers(
         plugins=HostPlugins(()),
+        network_plugins=lambda: RemoteNetworks(HostPlugins(())),
         plugin_files=NoPluginFiles(),
         host=SimulatedHost(),
         runtime=runtime,

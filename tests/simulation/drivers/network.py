@@ -152,6 +152,9 @@ class SimulatedSandboxes:
 
         return await self._faults.perform(self._gate, "enter sandbox", find, prompt=True)
 
+    def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
+        return f"/simulated/{container_id}"
+
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = "eth") -> str:
         def find() -> str:
             process = self._machine.processes.get(pid)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 
 from engine.aggregates.values.bridge_options import ROUTED
-from engine.aggregates.values.endpoints import PublishedPort
+from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network_drivers import BRIDGED
 from engine.drivers.linux.network import links, networks
 from engine.drivers.linux.network.nft_elements import Publication
@@ -114,7 +114,16 @@ def configuration(join: Join, index: int) -> list[bytes]:
     if endpoint.ipv6_address:
         requests.append(links.new_address(index, endpoint.ipv6_address, endpoint.ipv6_prefix_length))
     requests.append(links.set_up(index))
-    if join.default_route:
-        gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway)
-        requests += [links.default_route(index, gateway) for gateway in gateways if gateway]
-    return requests
+    # A next hop may need a route on the link.
+    for route in sorted(endpoint.routes, key=lambda route: bool(route.next_hop)):
+        if not route.is_default:
+            requests.append(links.new_route(index, route.destination, route.next_hop))
+    return requests + (default_routes(endpoint, index) if join.default_route else [])
+
+
+def default_routes(endpoint: Endpoint, index: int) -> list[bytes]:
+    gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway)
+    return [
+        *(links.new_route(index, route.destination, route.next_hop) for route in endpoint.routes if route.is_default),
+        *(links.default_route(index, gateway) for gateway in gateways if gateway),
+    ]

@@ -43,6 +43,7 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     peer: int = 0
     alias: str = ""
     master: int = 0
+    group: int = 0
     mtu: int = 0
     up: bool = False
 
@@ -152,6 +153,15 @@ def set_link(
     return _message(attributes, index=index, up=up)
 
 
+def set_group(index: int, group: int) -> bytes:
+    return _message([("IFLA_GROUP", group)], index=index)
+
+
+def move_link(index: int, netns_fd: int, name: str, alias: str) -> bytes:
+    """Move a link to another namespace, where it arrives down, without addresses, and with this name and alias."""
+    return _message([("IFLA_NET_NS_FD", netns_fd), ("IFLA_IFNAME", name), ("IFLA_IFALIAS", alias)], index=index)
+
+
 def mark(name: str, alias: str, mac_address: str = "") -> bytes:
     """Mark a link, by its name, with its owner. Send it together with the request that creates the link, so that a
     killed engine leaves no link without an owner."""
@@ -202,13 +212,21 @@ def _address(index: int, address: str, prefix_length: int) -> nlmsg:
 @functools.lru_cache(maxsize=256)
 def default_route(index: int, gateway: str) -> bytes:
     """Return the default route through `gateway`, which replaces an existing one. Cached like `set_up`."""
+    return new_route(index, "::/0" if ":" in gateway else "0.0.0.0/0", gateway)
+
+
+def new_route(index: int, destination: str, gateway: str) -> bytes:
+    """Return a route to a CIDR, which replaces an existing one. gateway: "" if the destination is on the link."""
+    address, _, length = destination.partition("/")
     message = rtmsg()
-    message["family"] = _family(gateway)
+    message["family"] = _family(address)
+    message["dst_len"] = int(length)
     message["table"] = _MAIN_TABLE
     message["proto"] = rtnl.rt_proto["boot"]
-    message["scope"] = rtnl.rt_scope["universe"]
+    message["scope"] = rtnl.rt_scope["universe" if gateway else "link"]
     message["type"] = rtnl.rt_type["unicast"]
-    message["attrs"] = [("RTA_GATEWAY", gateway), ("RTA_OIF", index)]
+    attributes = [("RTA_DST", address if int(length) else ""), ("RTA_GATEWAY", gateway), ("RTA_OIF", index)]
+    message["attrs"] = [each for each in attributes if each[1]]
     return netlink.encoded(message, rtnl.RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE)
 
 
@@ -310,6 +328,7 @@ def _link(message: nlmsg) -> Link:
         peer=message.get_attr("IFLA_LINK") or 0,
         alias=_text(message.get_attr("IFLA_IFALIAS")),
         master=message.get_attr("IFLA_MASTER") or 0,
+        group=message.get_attr("IFLA_GROUP") or 0,
         mtu=message.get_attr("IFLA_MTU") or 0,
         up=bool(message["flags"] & IFF_UP),
     )

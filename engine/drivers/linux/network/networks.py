@@ -60,7 +60,7 @@ def bridge_name(spec: NetworkSpec) -> str:
 def mtu_of(spec: NetworkSpec) -> int:
     """Return the requested MTU, or 0 for the kernel's default. Raises PortError(INVALID)."""
     text = spec.options.get(MTU_OPTION, "")
-    if not text:
+    if not text or spec.of_plugin:
         return 0
     if not text.isdecimal():
         raise PortError("create", f"failed to parse mtu value {text}: invalid syntax", fault=Fault.INVALID)
@@ -174,6 +174,8 @@ class LinuxNetworks:
         if spec.driver in (HOST.name, NULL.name):
             return
         self._kernel.network_names[spec.network_id] = spec.name
+        if spec.of_plugin:
+            return
         driver = self._kernel.link_drivers.get(spec.driver)
         if driver is not None:
             engine_id = self._kernel.options.engine_id

@@ -16,6 +16,9 @@ JUDGED = 0x40000000
 """The bit of a packet's mark with which link_rules.py allows it to pass between two containers of a bridge."""
 MESH_LINK = "vx-ingress"
 """The device through which the routing mesh passes connections to other nodes (overlays.py)."""
+PLUGIN_GROUP = 0x1534
+"""The group of interfaces behind which containers of network plugins are. The plugin's own rules judge their
+packets."""
 USER_CHAIN = "user"
 """Checked first for every forwarded packet. The host's administrator fills it, and the engine never writes to it."""
 
@@ -88,6 +91,8 @@ add rule {family} {table} forward oifname @routed {ip} daddr . meta l4proto . th
 add rule {family} {table} forward oifname @routed meta l4proto {icmp} accept
 add rule {family} {table} forward oifname @bridges drop
 add rule {family} {table} forward iifname @bridges accept
+add rule {family} {table} forward iifgroup {plugins} accept
+add rule {family} {table} forward oifgroup {plugins} ct status dnat accept
 add rule {family} {table} publish dnat {ip} to {ip} daddr . meta l4proto . th dport map @published_at
 add rule {family} {table} publish dnat {ip} to meta l4proto . th dport map @published_any
 add rule {family} {table} postrouting ct status dnat {ip} saddr . oifname @home masquerade
@@ -124,7 +129,14 @@ def base(*, ipv6: bool) -> str:
 
 def _family(family: str, ip: str, address: str, icmp: str) -> str:
     return (_SETS + _CHAINS + _RULES).format(
-        family=family, ip=ip, address=address, icmp=icmp, table=TABLE, judged=JUDGED, user=USER_CHAIN
+        family=family,
+        ip=ip,
+        address=address,
+        icmp=icmp,
+        table=TABLE,
+        judged=JUDGED,
+        user=USER_CHAIN,
+        plugins=PLUGIN_GROUP,
     )
 
 

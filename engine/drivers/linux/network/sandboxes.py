@@ -20,12 +20,13 @@ from engine.aggregates.values.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network_drivers import OVERLAY
-from engine.drivers.linux.network import hostports, links, namespaces, netlink, networks
+from engine.drivers.linux.network import hostports, links, namespaces, netlink, networks, plugin_links
 from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import (
     attachment,
     bridge_port,
     configuration,
+    default_routes,
     identity,
     is_bridged,
     is_routed,
@@ -110,6 +111,12 @@ class LinuxSandboxes:
         except OSError as error:
             raise _not_running(error) from error
 
+    def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
+        """The path leads to a descriptor of the engine, so that a crash leaves no mount."""
+        if (container_id, endpoint_id) not in self._held:
+            self._held[container_id, endpoint_id] = _Held([], os.dup(netns_fd))
+        return f"/proc/{os.getpid()}/fd/{self._held[container_id, endpoint_id].netns_fd}"
+
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:
         """Return the first ethN that a running container's namespace does not have."""
         try:
@@ -137,14 +144,17 @@ class LinuxSandboxes:
                 ready.close()
         for join, reservations in held:
             self._kernel.network_names[join.network.network_id] = join.network.name
-            self._hold(container_id, join, reservations, -1 if is_bridged(join) else os.dup(netns_fd))
+            if is_bridged(join):
+                self._hold(container_id, join, reservations)
+            else:
+                self.hold(container_id, join.endpoint.endpoint_id, netns_fd)
 
     async def leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
         """Undo `join`, and an `open` without one. Idempotent. sandbox_gone: the veths disappeared with the namespace;
         deleting them here would take 30 ms each."""
         self._forget_opened(container_id)
         linked = [join for join in joins if self._kernel.connects(join)]
-        if any(not sandbox_gone or join.ports or self._is_apart(join) for join in linked):
+        if any(not sandbox_gone or join.ports or join.endpoint.source or self._is_apart(join) for join in linked):
             await self._kernel.links.call(lambda: self._leave(container_id, linked, sandbox_gone=sandbox_gone))
         for join in linked:
             self._let_go(container_id, join)
@@ -242,9 +252,11 @@ class LinuxSandboxes:
                 driver = self._kernel.link_drivers.get(join.network.driver)
                 if driver is not None:
                     self._connect_inside(netns_fd, inside, join, driver, made_inside)
-                    continue
-                self._connect(netns_fd, inside, join, veth, made)
-                veth = None
+                elif is_bridged(join):
+                    self._connect(netns_fd, inside, join, veth, made)
+                    veth = None
+                elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
+                    _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
             if veth is not None:
                 self._delete_at(veth.outside)
             for join in joins:
@@ -311,10 +323,7 @@ class LinuxSandboxes:
             netlink.transact(inside, [links.delete_link_at(left.index)])
         index = driver.connect(self._kernel.route, join, netns_fd, inside)
         made.append(index)
-        if join.endpoint.ipv6_address:
-            _allow_ipv6(netns_fd, join.interface)
-        netlink.transact(inside, [identity(join, index), *configuration(join, index)])
-        _write_sysctls(netns_fd, join)
+        _configure(netns_fd, inside, join, index)
 
     def _leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
         self._kernel.firewall.withdraw([each for join in joins for each in publications_of(join)])
@@ -322,7 +331,7 @@ class LinuxSandboxes:
         for join in joins:
             # Sockets that are closing may keep a namespace for minutes. On an overlay network its address is soon
             # another container's, whose packets it would take.
-            if not sandbox_gone or join.network.driver == OVERLAY.name:
+            if not sandbox_gone or join.network.driver == OVERLAY.name or join.endpoint.source:
                 if is_bridged(join):
                     self._delete(veth_name(join.endpoint.endpoint_id))
                 else:
@@ -334,7 +343,9 @@ class LinuxSandboxes:
             return
         with _route_inside(held.netns_fd) as inside:
             link = _link_with(inside, join.endpoint)
-            if link is not None:
+            if link is not None and join.endpoint.source:
+                plugin_links.move_out(inside, link.index, join.endpoint)
+            elif link is not None and not join.network.of_plugin:
                 netlink.transact(inside, [links.delete_link_at(link.index)])
 
     def _is_apart(self, join: Join) -> bool:
@@ -361,9 +372,8 @@ class LinuxSandboxes:
             link = _link_with(inside, endpoint)
             if link is None:
                 raise PortError("route", f"{endpoint.endpoint_id} is not in the sandbox", fault=Fault.NOT_FOUND)
-            gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway)
             try:
-                netlink.transact(inside, [links.default_route(link.index, gateway) for gateway in gateways if gateway])
+                netlink.transact(inside, default_routes(endpoint, link.index))
             except OSError as error:
                 raise _join_failed(error) from error
 
@@ -380,6 +390,13 @@ class LinuxSandboxes:
             raise _join_failed(error) from error
 
 
+def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
+    if join.endpoint.ipv6_address:
+        _allow_ipv6(netns_fd, join.interface)
+    netlink.transact(inside, [identity(join, index), *configuration(join, index)])
+    _write_sysctls(netns_fd, join)
+
+
 def _interfaces(pid: int) -> set[str]:
     with open(f"/proc/{pid}/net/dev") as table:
         return {line.partition(":")[0].strip() for line in table}
@@ -388,6 +405,8 @@ def _interfaces(pid: int) -> set[str]:
 def _link_with(inside: socket.socket, endpoint: Endpoint) -> links.Link | None:
     """Find the interface of an endpoint by its address, because the names have gaps after networks were
     disconnected."""
+    if endpoint.source:
+        return next((link for link in links.all_links(inside) if link.alias == endpoint.endpoint_id), None)
     wanted = {endpoint.ipv4_address, endpoint.ipv6_address} - {""}
     for link in links.all_links(inside):
         if wanted & {address for address, _ in links.addresses_of(inside, link.index)}:

@@ -105,7 +105,7 @@ class Kernel:
 
     def connects(self, join: Join) -> bool:
         """Whether a container gets an interface on the network."""
-        return join.network.driver in BRIDGED or join.network.driver in self.link_drivers
+        return join.network.driver in BRIDGED or join.network.driver in self.link_drivers or join.network.of_plugin
 
     async def socket_to_containers(self, family: int, kind: int) -> trio.socket.SocketType:
         """Return a new socket from which the bridges can be reached."""

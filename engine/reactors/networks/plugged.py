@@ -1,0 +1,228 @@
+"""Networks and endpoints whose driver or addresses come from plugins (NET-39): the order of calls and events.
+
+The plugins' answers enter the log before the kernel is changed. From there on, the ports Networks and Sandboxes treat
+them like any other. An attempt that a crash has interrupted is undone and made anew, because the protocol does not say
+that calls may be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from functools import partial
+
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import NETWORK
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.network import AssignEndpoint, AssignPools, NetworkState, addressed
+from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.grants import Grant, GrantKind
+from engine.aggregates.values.ids import EndpointID, NetworkID
+from engine.aggregates.values.network_drivers import DEFAULT_IPAM, GATEWAY_NETWORK, NULL_IPAM
+from engine.aggregates.values.ports import exposed_ports, port_requests
+from engine.aggregates.values.subnet import Pool, claim_subnet, mac_address, overlap, parse_mac_address
+from engine.aggregates.values.sysctls import has_ipv6
+from engine.drivers.ports.network import Join
+from engine.drivers.ports.network_plugins import FOR_GATEWAY, MAC_OPTION, EndpointOptions, IpamDriver, Options
+from engine.drivers.ports.plugins import PluginRefused
+from engine.errors import PortError
+from engine.planning.networks import taken_subnets
+from engine.planning.transactions import add_gateway
+from engine.reactors.base import ReactorContext
+from engine.reactors.containers.network_joins import joins, spec_of
+from engine.reactors.networks.grants import NAME, Grants
+from engine.reactors.services.local_networks import LocalNetworks
+from engine.reactors.tasks import log_failure
+
+POOL_ATTEMPTS = 64
+_ADDRESS_SPACES = {DEFAULT_IPAM: "LocalDefault", NULL_IPAM: "null"}
+
+
+class PluggedNetworks:
+    """One per engine. Methods raise PortError or Rejected; what they have taken until then is in the ledger."""
+
+    def __init__(self, context: ReactorContext) -> None:
+        self._context, self._plugins = context, context.ports.network_plugins()
+        self.grants = Grants(context)
+
+    def _network(self, network_id: str) -> NetworkState:
+        return self._context.application.state(NETWORK, network_id)
+
+    @contextlib.asynccontextmanager
+    async def _changing(self, endpoint: Endpoint) -> AsyncIterator[None]:
+        """Take grants for an endpoint. If it is released meanwhile, the reactor may have looked for them too early."""
+        try:
+            async with self.grants.turn(endpoint.network_id, endpoint.endpoint_id):
+                yield
+        finally:
+            await log_failure(partial(self.grants.return_due, endpoint.network_id), "cannot reach a network's plugin")
+
+    async def catch_up(self, network_id: str) -> None:
+        """Bring the plugins of a network, which may be removed, in line with the log."""
+        network = self._context.views.networks.get(network_id)
+        if network is not None and self.grants.awaits_replay(network):
+            await self.grants.ipam(network.settings.ipam_plugin)
+        await self.grants.return_due(network_id)
+
+    # -- networks ------------------------------------------------------------------------------------------------------
+
+    async def create(self, key: NetworkID, correlation: str) -> None:
+        """Get the pools of a network, and announce it to its driver."""
+        network = self._network(key)
+        settings, grants = network.settings, self.grants
+        await self.catch_up(key)
+        ipam = await grants.ipam(settings.ipam_plugin) if settings.ipam_plugin else None
+        async with grants.turn(key):
+            # Pools that the log has are kept: a bridge may have their addresses already.
+            await grants.give_back(key, [it for it in grants.held_by(key, "") if not (it.subnet and network.assigned)])
+            if ipam is not None and not network.assigned:
+                pools = await self._pools(ipam, network)
+                await self._context.report(NAME, correlation, AssignPools(network_id=key, pools=pools))
+            if settings.driver_record.is_plugin:
+                network = self._network(key)
+                space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.ipam_driver]
+                async with grants.taking(key, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
+                    await self._plugins.create_network(spec_of(network), network.settings.pools, space)
+
+    async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
+        settings, pools = network.settings, []
+        for six, enabled in ((False, settings.enable_ipv4), (True, settings.enable_ipv6)):
+            asked = [pool for pool in settings.pools if (":" in pool.subnet) == six] or [Pool(subnet="")]
+            for wanted in asked if enabled else ():
+                given = await self._pool(ipam, network, wanted, six=six)
+                pool = replace(wanted, subnet=given.subnet, gateway=given.gateway)
+                if wanted.gateway or (not given.gateway and settings.driver_record.has_gateway(six=six)):
+                    gateway, _ = await self._address(network, "", pool, wanted.gateway, FOR_GATEWAY)
+                    pool = replace(pool, gateway=gateway)
+                for address in pool.auxiliary.values():
+                    with contextlib.suppress(PluginRefused):  # It may be outside of the range that the plugin manages.
+                        await self._address(network, "", pool, address, {})
+                pools.append(pool)
+        return tuple(pools)
+
+    async def _pool(self, ipam: IpamDriver, network: NetworkState, wanted: Pool, *, six: bool) -> Pool:
+        """The plugin does not know the host. As in moby, pools that overlap are held until it offers another."""
+        key, settings = network.network_id, network.settings
+        routes, unfit = await self._context.ports.networks.host_subnets(), list[Grant]()
+        for _ in range(POOL_ATTEMPTS):
+            pool_id, pool = await self._plugins.request_pool(ipam, wanted, settings.ipam_options or {}, six=six)
+            grant = Grant(plugin=ipam.name, kind=GrantKind.POOL, subnet=pool.subnet)
+            if grant in self.grants.of(key).held:
+                await self._plugins.give_back(key, grant, pool_id)
+                break
+            await self.grants.record(key, grant, pool_id)
+            taken = taken_subnets(each for each in self._context.views.networks if each.network_id != key)
+            is_final = wanted.subnet or pool.subnet.endswith("/0")
+            if is_final or not any(overlap(pool.subnet, other) for other in (*taken, *routes)):
+                if settings.driver_record.publishes_ports:  # The host routes to it.
+                    claim_subnet(pool.subnet, taken)
+                await self.grants.give_back(key, unfit)
+                return pool
+            unfit.append(grant)
+        raise Rejected(
+            Reason.FORBIDDEN, f"plugin {ipam.name} offers only pools that overlap with networks of this host"
+        )
+
+    async def _address(
+        self, network: NetworkState, endpoint_id: str, pool: Pool, wanted: str, options: Options
+    ) -> tuple[str, int]:
+        key, ipam = network.network_id, network.settings.ipam_plugin
+        pool_id = self.grants.of(key).pool_ids.get(pool.subnet, "")
+        address, prefix_length = await self._plugins.request_address(ipam, pool_id, wanted, options)
+        if address:
+            grant = Grant(plugin=ipam, kind=GrantKind.ADDRESS, subnet=pool.subnet, address=address)
+            await self.grants.record(key, replace(grant, endpoint_id=endpoint_id))
+            if not overlap(address, wanted or pool.subnet):
+                raise PortError("request address", f"plugin {ipam} returned {address} for {wanted or pool.subnet}")
+        elif not network.settings.driver_record.is_plugin:
+            raise PortError("request address", f"plugin {ipam} returned no address")
+        return address, prefix_length
+
+    # -- endpoints -----------------------------------------------------------------------------------------------------
+
+    async def attach(self, state: ContainerState, endpoint: Endpoint, netns_fd: int, correlation: str) -> None:
+        """Complete an allocated endpoint in the log. `Sandboxes.leave` must follow some time, also after an error."""
+        network, sandboxes = self._network(endpoint.network_id), self._context.ports.sandboxes
+        key, settings, config = network.network_id, network.settings, _config(state, endpoint)
+        await self.catch_up(key)  # The container's last run may have had the address that it wants.
+        async with self._changing(endpoint):
+            if interrupted := self.grants.held_by(key, endpoint.endpoint_id):
+                sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
+                left = joins((endpoint,), (), (), self._context.views.networks)
+                await sandboxes.leave(state.container_id, left, sandbox_gone=False)
+                await self.grants.give_back(key, interrupted)
+            if settings.driver_record.is_plugin:
+                endpoint = replace(endpoint, mac_address=config.mac_address and parse_mac_address(config.mac_address))
+            if settings.ipam_driver != DEFAULT_IPAM:
+                endpoint = replace(endpoint, ipv4_address="", ipv6_address="")
+            if settings.ipam_plugin:
+                endpoint = await self._with_addresses(network, state, endpoint)
+            if settings.driver_record.is_plugin:
+                sandbox_key = sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
+                driver, options = settings.driver, _options(state, endpoint)
+                async with self._taking(driver, GrantKind.ENDPOINT, endpoint):
+                    endpoint = await self._plugins.create_endpoint(driver, endpoint, options)
+                async with self._taking(driver, GrantKind.JOIN, endpoint):
+                    endpoint = await self._plugins.join(driver, endpoint, sandbox_key, options)
+            await self._context.report(NAME, correlation, AssignEndpoint(network_id=key, endpoint=endpoint))
+
+    async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
+        settings, wanted = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
+        options = {}
+        if (await self.grants.ipam(settings.ipam_plugin)).needs_mac:
+            options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
+            endpoint = replace(endpoint, mac_address=options[MAC_OPTION])
+        for six in (False, True) if has_ipv6(state.host.sysctls) else (False,):
+            address = wanted.ipv6_address if six else wanted.ipv4_address
+            pools = [
+                pool for pool in settings.pools if overlap(pool.subnet, address or ("::/0" if six else "0.0.0.0/0"))
+            ]
+            if address and not pools:
+                raise Rejected(Reason.INVALID, f"no configured subnet or ip-range contain the IP address {address}")
+            for pool in pools:
+                try:
+                    given = await self._address(network, endpoint.endpoint_id, pool, address, options)
+                except PluginRefused:
+                    if pool is pools[-1]:
+                        raise
+                else:
+                    endpoint = addressed(endpoint, settings, pool, *given)
+                    break
+        return endpoint
+
+    async def add_gateway(self, state: ContainerState, correlation: str) -> None:
+        """Put a starting container on the gateway network, which is created if need be."""
+        context = self._context
+        async with self.grants.turn(GATEWAY_NETWORK):
+            await LocalNetworks(context).ensure_gateway(of_swarm=False)
+        network, endpoint_id = context.views.networks.find(GATEWAY_NETWORK), EndpointID(context.entropy.hex_id())
+        commands = add_gateway(state, network, endpoint_id, context.entropy.token(6), context.host_profile.ephemeral)
+        await context.report(NAME, correlation, *commands)
+
+    async def publish(self, state: ContainerState, join: Join) -> None:
+        """Tell a plugin that its joined endpoint carries the container's default route, and so its ports."""
+        endpoint, driver = join.endpoint, join.network.driver
+        async with self._changing(endpoint), self._taking(driver, GrantKind.CONNECTIVITY, endpoint):
+            await self._plugins.program_connectivity(driver, endpoint, _options(state, endpoint))
+
+    def _taking(self, driver: str, kind: GrantKind, endpoint: Endpoint) -> contextlib.AbstractAsyncContextManager[None]:
+        return self.grants.taking(
+            endpoint.network_id, Grant(plugin=driver, kind=kind, endpoint_id=endpoint.endpoint_id)
+        )
+
+
+def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:
+    requests = (*state.connecting, *state.networks)
+    return next((each.config for each in requests if each.network_id == endpoint.network_id), EndpointConfig())
+
+
+def _options(state: ContainerState, endpoint: Endpoint) -> EndpointOptions:
+    exposed, host = state.config.exposed_ports or {}, state.host
+    return EndpointOptions(
+        driver_options=_config(state, endpoint).driver_opts or {},
+        exposed=exposed_ports(exposed),
+        ports=port_requests(exposed, host.port_bindings or {}, host.publish_all_ports, default_addresses=("",)),
+    )

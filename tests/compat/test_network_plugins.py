@@ -1,0 +1,140 @@
+"""Networks and addresses from a plugin. After each test, the plugin must have got everything back."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.compat.conftest import clear
+from tests.compat.test_plugins import refusal
+from tests.support.engine import Engine, running_engine
+from tests.support.network_plugin import Wire
+
+pytestmark = pytest.mark.root
+CREATE = ("network", "create", "-d", "wire", "--ipam-driver=wire", "net")
+WEB = ("run", "-d", "--name=web", "--network=net")
+SERVE = ("busybox", "httpd", "-f", "-h", "/etc")
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder, "wire.sock")
+
+
+@pytest.fixture(scope="module")
+def module_engine(address: Path) -> Iterator[Engine]:
+    with running_engine(f"--plugin-dir={address.parent}") as engine:
+        yield engine
+
+
+@pytest.fixture
+def wire(engine: Engine, address: Path) -> Iterator[Wire]:
+    with Wire(engine).serving(address) as plugin:
+        yield plugin
+        clear(engine)
+        engine.wait_for(lambda: not plugin.kept, 60)
+
+
+def test_containers_talk_over_a_plugins_network_with_a_plugins_addresses(engine: Engine, wire: Wire) -> None:
+    """NET-39: the first pool that the plugin offers overlaps the default bridge."""
+    engine.cli(*CREATE, "-o", "colour=red")
+    assert wire.asked("CreateNetwork")[0]["Options"]["com.docker.network.generic"] == {"colour": "red"}
+    assert engine.json("/networks/net")["IPAM"]["Config"] == [{"Subnet": "10.77.0.0/24", "Gateway": "10.77.0.100"}]
+    assert list(wire.pools.values()) == ["10.77.0.0/24"] and "wire" in engine.json("/info")["Plugins"]["Network"]
+    routes = [{"Destination": "10.5.0.0/16", "NextHop": "10.4.0.1"}, {"Destination": "10.4.0.1/32", "RouteType": 1}]
+    wire.joined = {"StaticRoutes": routes}
+    engine.cli(*WEB, "--ip=10.77.0.7", "-p8080:80", *SERVE)
+    (port,) = wire.asked("ProgramExternalConnectivity")[0]["Options"]["com.docker.network.portmap"]
+    assert (port["Proto"], port["Port"], port["HostIP"], port["HostPort"]) == (6, 80, "", 8080)
+    engine.cli("restart", "-t0", "web")
+    seen = engine.out("run", "--rm", "--network=net", "busybox", "sh", "-c", "ip route; ping -c1 web")
+    assert "default via 10.77.0.100" in seen and "10.5.0.0/16 via 10.4.0.1" in seen and "from 10.77.0.7" in seen
+    assert "address 10.77.0.7 exists" in refusal(engine, "run", "--network=net", "--ip=10.77.0.7", "busybox")
+    assert "10.77.0.7" in engine.replay("log", "net").stdout
+
+
+def test_a_bridge_takes_both_families_from_a_plugin(engine: Engine, wire: Wire) -> None:
+    assert "overlaps" in refusal(engine, "network", "create", "--ipam-driver=wire", "--subnet=172.17.5.0/24", "net")
+    engine.cli("network", "create", "--ipam-driver=wire", "--ipv6", "net")
+    engine.cli(*WEB, "-p8080:80", *SERVE)
+    joined = engine.json("/containers/web/json")["NetworkSettings"]["Networks"]["net"]
+    assert (joined["IPAddress"], joined["GlobalIPv6Address"]) == ("10.77.0.101", "fd77::65")
+    assert joined["MacAddress"] in wire.asked("RequestAddress")[-1]["Options"].values()
+    engine.wait_for(lambda: is_published(engine))
+
+
+def is_published(engine: Engine) -> bool:
+    return "root" in engine.in_namespace("busybox", "wget", "-qO-", "http://127.0.0.1:8080/passwd", check=False).stdout
+
+
+def test_a_driver_has_its_own_addresses_and_leaves_the_gateway_to_the_engine(engine: Engine, wire: Wire) -> None:
+    engine.cli("network", "create", "-d", "wire", "--ipam-driver=null", "net")
+    engine.cli(*WEB, "-p8080:80", *SERVE)
+    seen = engine.out("exec", "web", "ip", "address", "show", "eth0")
+    assert "10.99.0.9/24" in seen and "02:00:00:00:00:09" in seen
+    engine.wait_for(lambda: is_published(engine))
+    assert "10.99.0.9 twice" in refusal(engine, "run", "--network=net", "busybox")
+    engine.cli("network", "disconnect", "net", "web")
+    assert engine.out("exec", "web", "ls", "/sys/class/net") == "lo"
+
+
+def test_a_failure_at_any_call_fails_only_its_request(engine: Engine, wire: Wire) -> None:
+    engine.cli("network", "create", "-d", "wire", "a")
+    engine.cli("run", "-d", "--name=web", *SERVE)
+    before = engine.out("exec", "web", "ip", "route")
+    for method in ("CreateEndpoint", "Join", "ProgramExternalConnectivity"):
+        ordinary, wire.methods[method] = wire.methods[method], lambda _: {"Err": "no cable"}
+        assert "no cable" in refusal(engine, "run", "--network=a", "busybox")
+        assert "no cable" in refusal(engine, "network", "connect", "a", "web")
+        wire.methods[method] = ordinary
+    for wire.joined in ({"Gateway": "::"}, {"Gateway": "9.9.9.9"}, {"InterfaceName": {"SrcName": "missing"}}):
+        refusal(engine, "network", "connect", "a", "web")
+    assert engine.out("exec", "web", "ip", "route") == before
+    engine.wait_for(lambda: [kind for kind, _ in set(wire.kept)] == ["network"])
+
+
+def test_a_crash_during_a_call_is_made_good(engine: Engine, wire: Wire) -> None:
+    def crashing(method: str, *words: str) -> None:
+        killed = wire.kill_engine_after(method)
+        engine.cli(*words, check=False)
+        assert killed.wait(60)
+        engine.start()
+
+    def address_of(name: str) -> str:
+        return engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"].get("net", {}).get("IPAddress")
+
+    crashing("CreateNetwork", *CREATE)
+    engine.wait_for(lambda: "net" in [each["Name"] for each in engine.json("/networks")])
+    crashing("Join", *WEB, *SERVE)
+    engine.wait_for(lambda: address_of("web"))
+    engine.cli("network", "create", "other")
+    engine.cli("run", "-d", "--name=late", "--network=other", *SERVE)
+    crashing("ProgramExternalConnectivity", "network", "connect", "net", "late")
+    engine.wait_for(lambda: address_of("late"))
+    engine.cli("exec", "late", "ping", "-c1", "-Ieth1", address_of("web"))
+    crashing("Leave", "kill", "web")
+
+
+def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: Wire, address: Path) -> None:
+    """The plugin forgets its addresses, and a container and a network end without it."""
+    engine.cli("network", "create", "--ipam-driver=wire", "net")
+    engine.cli(*WEB, *SERVE)
+    kept = set(wire.kept)
+    engine.cli("network", "create", "-d", "wire", "gone")
+    engine.cli("run", "-d", "--name=gone", "--network=gone", *SERVE)
+    inner = f"in{wire.asked('Join')[0]['EndpointID'][:8]}"
+    away = address.rename(address.with_name("away"))
+    engine.restart()
+    engine.cli("rm", "-f", "gone")
+    engine.cli("network", "rm", "gone")
+    engine.in_namespace("ip", "link", "show", inner)
+    engine.kill()
+    wire.kept -= kept
+    wire.pools.clear()
+    away.rename(address)
+    engine.start()
+    engine.wait_for(lambda: wire.kept == kept)
