@@ -8,12 +8,14 @@ types/wire.proto, stat.proto. Standard library only, because workers import it.
 from __future__ import annotations
 
 import functools
+import marshal
 import stat
 from collections.abc import Iterable, Iterator
 
 STAT, REQUEST, DATA, END, ERROR = range(5)
 HEAD_BYTES = 5
-MESSAGE_BYTES_MAX = 64 << 20
+MESSAGE_BYTES_MAX = 4 << 20
+"""gRPC's default. Clients send the contents of files in pieces of 32 KiB."""
 
 GO_DIRECTORY, GO_LINK, GO_DEVICE, GO_PIPE, GO_SOCKET = 1 << 31, 1 << 27, 1 << 26, 1 << 25, 1 << 24
 GO_SETUID, GO_SETGID, GO_CHARACTER, GO_STICKY = 1 << 23, 1 << 22, 1 << 21, 1 << 20
@@ -38,6 +40,18 @@ class Entry:
         self.mode, self.uid, self.gid, self.size, self.mtime_ns = stat.S_IFREG, 0, 0, 0, 0
         self.device = (0, 0)
         self.xattrs: dict[bytes, bytes] = {}
+
+    def saved(self) -> bytes:
+        """Return bytes for a table of this process. Protobuf would take ten times as long."""
+        return marshal.dumps((self.path, self.link, self.mode, self.uid, self.gid, self.mtime_ns, self.xattrs))
+
+    @classmethod
+    def restored(cls, saved: bytes) -> Entry:
+        """Return the entry without its size and device."""
+        one = cls()
+        fields = marshal.loads(saved)  # noqa: S302 - this process has written them
+        one.path, one.link, one.mode, one.uid, one.gid, one.mtime_ns, one.xattrs = fields
+        return one
 
 
 class Packet:

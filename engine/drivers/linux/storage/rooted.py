@@ -10,8 +10,10 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Iterator
 
 from engine.drivers.linux.storage.kernel import RESOLVE_IN_ROOT, RESOLVE_NO_SYMLINKS, openat2
+from engine.drivers.linux.storage.spilling import sorted_names
 
 LINKS_MAX = 255
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
@@ -100,6 +102,20 @@ class Root:
             return os.readlink(b"", dir_fd=fd) if stat.S_ISLNK(os.fstat(fd).st_mode) else None
         finally:
             os.close(fd)
+
+
+def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+    """Yield a directory before its contents, sorted by name."""
+    for name in sorted_names(directory):
+        found = os.stat(name, dir_fd=directory, follow_symlinks=False)
+        path = joined(below, name)
+        yield path, found
+        if stat.S_ISDIR(found.st_mode):
+            fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+            try:
+                yield from walk(fd, path)
+            finally:
+                os.close(fd)
 
 
 def split(path: bytes) -> tuple[bytes, bytes]:

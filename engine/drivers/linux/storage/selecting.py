@@ -8,9 +8,11 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from engine.drivers.linux.storage.rooted import Root, joined
+from engine.drivers.linux.storage.spilling import sorted_names
 from engine.drivers.linux.storage.tree_copy import AS_IT_IS, NewMode, Selection
 from engine.drivers.linux.storage.wildcards import PatternError, name_matches
 from engine.drivers.linux.storage.worker import TaskError
@@ -44,31 +46,30 @@ def selection(include: list[str], exclude: list[str]) -> tuple[Selection | None,
     return selected, wanted is not None or unwanted.has_exceptions
 
 
-def matches(root: Root, path: bytes, *, follow: bool) -> list[bytes]:
+def matches(root: Root, path: bytes, *, follow: bool) -> Iterator[bytes]:
     """Return the paths that match a pattern, sorted. A path without wildcards is returned as it is, whether it exists
     or not."""
     parts = [part for part in path.split(b"/") if part not in (b"", b".")]
     first = next((number for number, part in enumerate(parts) if _WILD.search(part)), None)
     if first is None:
-        return [path]
-    found = [root.resolve(b"/".join(parts[:first]), last=follow)]
-    for part in parts[first:]:
-        found = [joined(place, name) for place in found for name in _names(root, place, part)]
-    return found
+        return iter((path,))
+    return _below(root, root.resolve(b"/".join(parts[:first]), last=follow), parts[first:])
 
 
-def _names(root: Root, place: bytes, pattern: bytes) -> list[bytes]:
-    """Return the matching names in a directory. A link to a directory is not followed, as in Go's walk."""
-    if not root.is_directory(place):
-        return []
-    fd = root.directory(place)
-    try:
-        names = sorted(map(os.fsencode, os.listdir(fd)))
-        return [name for name in names if name_matches(os.fsdecode(pattern), os.fsdecode(name))]
-    except PatternError as error:
-        raise TaskError("invalid", str(error)) from error
-    finally:
+def _below(root: Root, place: bytes, patterns: list[bytes]) -> Iterator[bytes]:
+    """Yield the paths with one more name for each pattern. A link to a directory is not followed, as in Go's walk."""
+    if not patterns:
+        yield place
+    elif root.is_directory(place):
+        fd = root.directory(place)
+        names = sorted_names(fd)
         os.close(fd)
+        try:
+            for name in names:
+                if name_matches(os.fsdecode(patterns[0]), os.fsdecode(name)):
+                    yield from _below(root, joined(place, name), patterns[1:])
+        except PatternError as error:
+            raise TaskError("invalid", str(error)) from error
 
 
 def new_mode(action: Action) -> NewMode | None:

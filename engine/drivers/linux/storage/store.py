@@ -42,7 +42,7 @@ class LinuxStorage:
         self, data_root: str, *, parallel_unpacks: int = 2, id_map: IdMap | None = None, driver: str = OVERLAY
     ) -> None:
         self.places = Places(data_root, secrets.token_hex(4))
-        self.workers = Workers(parallel_unpacks)
+        self.workers = Workers(parallel_unpacks, scratch=data_root)
         self._spreading = Spreading(self.places.new_ground)
         limiter = trio.CapacityLimiter(8)
         self.blobs = LinuxBlobStore(self.places, limiter)

@@ -13,6 +13,7 @@ import os
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 
+from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.xattrs import is_private
 
 BLOCK = 512
@@ -82,13 +83,15 @@ def left_out() -> Iterator[None]:
 class TreeWriter:
     """Writes entries to a file descriptor (a pipe or a file), in the order of the calls. `finish` ends the archive."""
 
-    def __init__(self, fd: int, *, hidden: Collection[bytes] = (), latest_s: int | None = None) -> None:
-        """hidden: directories whose contents are omitted. latest_s: replaces later times."""
+    def __init__(
+        self, fd: int, *, hidden: Collection[bytes] = (), latest_s: int | None = None, spills: bool = False
+    ) -> None:
+        """hidden: directories whose contents are omitted. latest_s: replaces later times. spills: see Table."""
         self._latest_s = latest_s
         self._fd = fd
         self._hidden = frozenset(hidden)
         self._waiting = bytearray()
-        self._links: dict[tuple[int, int], bytes] = {}
+        self._links = Table(spills=spills)
 
     def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:
         """Add `source` as `name`, and everything below it, sorted by name. Files that vanish meanwhile are omitted."""
@@ -112,7 +115,7 @@ class TreeWriter:
             return  # tar has no format for sockets
         if kind == b"5":
             name = name.rstrip(b"/") + b"/"
-        first = self._links.get((found.st_dev, found.st_ino)) if found.st_nlink > 1 and kind != b"5" else None
+        first = self._links.get(inode_of(found)) if found.st_nlink > 1 and kind != b"5" else None
         size = found.st_size if kind == b"0" and first is None else 0
         fd = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC) if size else -1
         try:
@@ -131,7 +134,7 @@ class TreeWriter:
                 )
             )
             if first is None and found.st_nlink > 1 and kind != b"5":
-                self._links[found.st_dev, found.st_ino] = name
+                self._links[inode_of(found)] = name
             if size:
                 self._content(fd, size)
         finally:

@@ -11,12 +11,13 @@ Source: tonistiigi/fsutil copy/copy.go, buildkit solver/llbsolver/file.
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 from collections.abc import Callable
 
 from engine.drivers.linux.storage.copying import copy_content, copy_xattrs
 from engine.drivers.linux.storage.rooted import Root, joined, split
+from engine.drivers.linux.storage.spilling import Table, inode_of, sorted_names
+from engine.drivers.linux.storage.unpack import remove_tree
 from engine.drivers.linux.storage.worker import TaskError
 
 DIRECTORY_MODE = 0o755
@@ -80,16 +81,16 @@ class Copier:
         selected: Selection | None = None,
         deep: bool = False,
         replace: bool = False,
-        links: dict[bytes, str] | None = None,
+        links: Table | None = None,
     ) -> None:
         self._target = target
         self._attributes = attributes
         self._selected = selected
         self._deep = deep
         self._replace = replace
-        self._links = {} if links is None else links
+        self._links = Table() if links is None else links
         self._linked = links is not None and attributes.unchanged
-        self._copied: dict[tuple[int, int], bytes] = {}
+        self._copied = Table()
         """The copies of files with several names, by inode."""
 
     def copy(self, source: Root, path: bytes, destination: bytes, *, follow: bool, contents: bool) -> None:
@@ -149,7 +150,7 @@ class Copier:
     def _directory(self, directory: _Directory, below: bytes, *, selected: bool) -> None:
         if selected:
             self._make(directory)
-        for name in sorted(map(os.fsencode, os.listdir(directory.source))):
+        for name in sorted_names(directory.source):
             self._child(directory, name, joined(below, name))
         if directory.target < 0:
             return
@@ -210,18 +211,18 @@ class Copier:
         os.mkdir(base, 0o700, dir_fd=parent)
         return True
 
-    def _link_later(self, directory: str, name: bytes, place: bytes, found: os.stat_result) -> bool:
+    def _link_later(self, directory: bytes, name: bytes, place: bytes, found: os.stat_result) -> bool:
         """List a file as a hard link, if it can be one. directory: of the source, on the host."""
-        inode = (found.st_dev, found.st_ino)
-        if not (self._linked and directory and stat.S_ISREG(found.st_mode)) or inode in self._copied:
+        inode = inode_of(found)
+        if not (self._linked and directory and stat.S_ISREG(found.st_mode)) or self._copied.get(inode) is not None:
             return False
         self._copied[inode] = b""  # Linked only once: two names in one layer would be the same file.
-        self._links[place] = f"{directory}/{os.fsdecode(name)}"
+        self._links[place] = directory + b"/" + name
         return True
 
     def _file(self, source: int, name: bytes, target: int, base: bytes, place: bytes, found: os.stat_result) -> None:
         """Copy anything except a directory. place: the path in the target."""
-        inode = (found.st_dev, found.st_ino)
+        inode = inode_of(found)
         there, first = _at(target, base), self._copied.get(inode) if found.st_nlink > 1 else None
         if first:
             self._target.link(first, target, base)
@@ -238,7 +239,7 @@ class Copier:
 
     def _make_room(self, target: int, base: bytes, place: bytes) -> None:
         """Make room for anything except a directory."""
-        self._links.pop(place, None)
+        self._links.pop(place)
         try:
             there = os.stat(base, dir_fd=target, follow_symlinks=False)
         except FileNotFoundError:
@@ -246,7 +247,7 @@ class Copier:
         if not stat.S_ISDIR(there.st_mode):
             os.unlink(base, dir_fd=target)
         elif self._replace:
-            shutil.rmtree(base, dir_fd=target)
+            remove_tree(target, base)
         else:
             raise TaskError("system", f"cannot replace to directory /{os.fsdecode(place)} with file")
 
@@ -272,12 +273,12 @@ class _Directory:
             os.close(self.target)
 
 
-def _path_of(directory: int) -> str:
-    """Return "" for a directory that is too deep for a path."""
+def _path_of(directory: int) -> bytes:
+    """Return b"" for a directory that is too deep for a path."""
     try:
-        return os.readlink(f"/proc/self/fd/{directory}")
+        return os.readlink(b"/proc/self/fd/%d" % directory)
     except OSError:
-        return ""
+        return b""
 
 
 def _at(directory: int, name: bytes) -> str:

@@ -10,8 +10,10 @@ import contextlib
 import hashlib
 import os
 import stat
+from collections.abc import Iterable
 
 from engine.drivers.linux.storage.rooted import Root, joined, split
+from engine.drivers.linux.storage.spilling import sorted_names
 from engine.drivers.linux.storage.tree_copy import Selection
 from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
@@ -25,10 +27,10 @@ class TreeDigest:
         self._root = root
         self._noted = noted
 
-    def of(self, paths: list[bytes], selected: Selection | None, *, follow: bool, named: bool) -> str:
-        """Return the digest of all that a copy of these paths reads; "" if one of them does not exist. follow: also
-        follow the last part. named: include the names."""
-        total = hashlib.sha256()
+    def of(self, paths: Iterable[bytes], selected: Selection | None, *, follow: bool, named: bool) -> str:
+        """Return the digest of all that a copy of these paths reads; "" if there is none, or one does not exist.
+        follow: also follow the last part. named: include the names."""
+        total, found = hashlib.sha256(), None
         for path in paths:
             place = self._root.resolve(path, last=follow)
             found = self._root.stat(place)
@@ -49,10 +51,10 @@ class TreeDigest:
                     self._file(fd, name, found, total)
                 finally:
                     os.close(fd)
-        return f"sha256:{total.hexdigest()}"
+        return f"sha256:{total.hexdigest()}" if found else ""
 
     def _directory(self, fd: int, below: bytes, total: hashlib._Hash, selected: Selection | None) -> None:
-        for name in sorted(map(os.fsencode, os.listdir(fd))):
+        for name in sorted_names(fd):
             path = joined(below, name)
             found = os.stat(name, dir_fd=fd, follow_symlinks=False)
             wanted = selected is None or selected(os.fsdecode(path))

@@ -15,9 +15,11 @@ import errno
 import os
 import stat
 from collections.abc import Callable
+from itertools import islice
 from posixpath import normpath
 
 from engine.drivers.linux.storage.kernel import RESOLVE_IN_ROOT, RESOLVE_NO_XDEV, openat2
+from engine.drivers.linux.storage.spilling import Table
 from engine.drivers.linux.storage.tar_reader import (
     BLOCK_DEVICE,
     CHARACTER,
@@ -36,6 +38,7 @@ WHITEOUT_META_PREFIX = b".wh..wh."
 OPAQUE_MARKER = b".wh..wh..opq"
 
 _DIR_CACHE_MAX = 256
+_REMOVED_AT_ONCE = 20_000
 _IMPLIED_MODE = 0o755
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
@@ -70,15 +73,16 @@ class Rules:
 
 
 class Unpacker:
-    """Applies one archive below `root_fd` / `destination`. Set the umask to 0 before."""
+    """Applies one archive below `root_fd` / `destination`. Set the umask to 0 before. spills: see Table."""
 
-    def __init__(self, root_fd: int, rules: Rules, destination: bytes = b"") -> None:
+    def __init__(self, root_fd: int, rules: Rules, destination: bytes = b"", *, spills: bool = False) -> None:
         self._root_fd = root_fd
         self._rules = rules
         self._resolve = RESOLVE_IN_ROOT | (RESOLVE_NO_XDEV if rules.layer else 0)
         self._destination = destination.strip(b"/")
         self._dirs: dict[bytes, int] = {}
-        self._directory_times: dict[bytes, int] = {}
+        self._directory_times = Table(spills=spills)
+        """In ns, as digits."""
         self._brought: set[bytes] = set()
         """The paths that this archive created, if it is merged with existing files."""
         self._makers: dict[int, Callable[[Entry, int, bytes, TarReader], None]] = {
@@ -94,7 +98,7 @@ class Unpacker:
         """Bytes of file content that were written."""
         self.entries = 0
         self.implied: list[bytes] = []
-        """Directories that were created only because something is in them."""
+        """Directories of a layer that were created only because something is in them."""
 
     def apply(self, reader: TarReader) -> None:
         """Apply all entries, then the times of directories. Raises UnpackError, TarError, OSError."""
@@ -102,8 +106,8 @@ class Unpacker:
             for entry in reader:
                 self.entries += 1
                 self._apply_one(entry, reader)
-            for path, mtime_ns in list(self._directory_times.items()):
-                self._set_directory_time(path, mtime_ns)
+            for path, mtime_ns in self._directory_times.items():
+                self._set_directory_time(path, int(mtime_ns))
         finally:
             self._forget_dirs()
 
@@ -126,7 +130,7 @@ class Unpacker:
             self._bring(path)
         self._makers[entry.kind](entry, directory, base, reader)
         if entry.kind == DIRECTORY:
-            self._directory_times[path] = entry.mtime_ns
+            self._directory_times[path] = b"%d" % entry.mtime_ns
 
     # --- kinds -------------------------------------------------------------------------------------------------------
 
@@ -272,7 +276,7 @@ class Unpacker:
         if not self._rules.layer:
             return
         self._finish(entry, self._root_fd, b".")
-        self._directory_times[b""] = entry.mtime_ns
+        self._directory_times[b""] = b"%d" % entry.mtime_ns
 
     def _finish(self, entry: Entry, directory: int, base: bytes) -> None:
         """Set owner, mode, xattrs and time of anything except a regular file."""
@@ -336,9 +340,9 @@ class Unpacker:
             if not make:
                 raise
             fd = self._make_parent(parent, path)
-        if self._rules.merged:
+        if self._rules.merged and self._directory_times.get(parent) is None:
             # Existing directories of lower layers keep their times, as in an overlay.
-            self._directory_times.setdefault(parent, os.fstat(fd).st_mtime_ns)
+            self._directory_times[parent] = b"%d" % os.fstat(fd).st_mtime_ns
         self._dirs[parent] = fd
         return fd
 
@@ -358,7 +362,8 @@ class Unpacker:
             if not below:
                 _set_opaque(directory, base)
         else:
-            self.implied.append(parent)
+            if self._rules.layer:
+                self.implied.append(parent)
         return openat2(self._root_fd, path, _PATH_DIR, resolve=self._resolve)
 
     def _forget_dirs(self, keep: int = -1) -> None:
@@ -385,15 +390,21 @@ def remove_tree(directory: int, base: bytes, removed: Callable[[int], None] | No
     it."""
     fd = os.open(base, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     try:
-        with os.scandir(fd) as found:
-            children = [(child.name, child.inode(), child.is_dir(follow_symlinks=False)) for child in found]
-        for name, inode, is_directory in children:
-            if is_directory:
-                remove_tree(fd, os.fsencode(name), removed)
-            else:
-                os.unlink(name, dir_fd=fd)
-            if removed is not None:
-                removed(inode)
+        is_empty = False
+        while not is_empty:
+            with os.scandir(fd) as found:
+                children = [
+                    (child.name, child.inode(), child.is_dir(follow_symlinks=False))
+                    for child in islice(found, _REMOVED_AT_ONCE)
+                ]
+            is_empty = len(children) < _REMOVED_AT_ONCE
+            for name, inode, is_directory in children:
+                if is_directory:
+                    remove_tree(fd, os.fsencode(name), removed)
+                else:
+                    os.unlink(name, dir_fd=fd)
+                if removed is not None:
+                    removed(inode)
     finally:
         os.close(fd)
     os.rmdir(base, dir_fd=directory)

@@ -142,9 +142,11 @@ class _Steady:
 
 
 class Workers:
-    """Starts workers: at most `parallel` heavy ones at once; callers limit the others."""
+    """Starts workers: at most `parallel` heavy ones at once; callers limit the others. scratch: the directory for
+    their temporary files (spilling.py)."""
 
-    def __init__(self, parallel: int = 2) -> None:
+    def __init__(self, parallel: int = 2, *, scratch: str = "") -> None:
+        self._environment = {"LC_ALL": "C.UTF-8", "SQLITE_TMPDIR": scratch}
         self.limiter = trio.CapacityLimiter(parallel)
         self.walking = trio.CapacityLimiter(1)
         """Limits measurements of trees, because other tasks need the disk too."""
@@ -196,7 +198,7 @@ class Workers:
     async def start(self, task: str, fields: Mapping[str, object], *, stdin: int, stdout: int) -> AsyncIterator[Worker]:
         """Yield a worker. If it still runs at the end of the block, it is killed and reaped."""
         with self._working():
-            process = await _open(task, fields, stdin=stdin, stdout=stdout)
+            process = await _open(task, fields, stdin=stdin, stdout=stdout, env=self._environment)
             try:
                 yield Worker(task, process)
             finally:
@@ -223,14 +225,14 @@ class Workers:
         with theirs:
             process = await _open(
                 "serve", {"control": theirs.fileno()}, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-                pass_fds=(theirs.fileno(),),
+                pass_fds=(theirs.fileno(),), env=self._environment,
             )  # fmt: skip
         return _Steady(operation, process, ours)
 
 
 async def _open(task: str, fields: Mapping[str, object], **options: Any) -> trio.Process:
     argv = [sys.executable, "-I", "-S", "-c", _BOOT, _import_path(), task, json.dumps(fields)]
-    return await trio.lowlevel.open_process(argv, stderr=subprocess.PIPE, cwd="/", env={"LC_ALL": "C.UTF-8"}, **options)
+    return await trio.lowlevel.open_process(argv, stderr=subprocess.PIPE, cwd="/", **options)
 
 
 async def _ended(process: trio.Process) -> None:

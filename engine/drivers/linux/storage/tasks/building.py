@@ -14,25 +14,27 @@ import json
 import os
 import shutil
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
 from engine.drivers.linux.storage.overlay_view import is_whiteout
-from engine.drivers.linux.storage.rooted import Root, split
+from engine.drivers.linux.storage.rooted import Root, split, walk
 from engine.drivers.linux.storage.selecting import matches, new_mode, selection
+from engine.drivers.linux.storage.spilling import Table
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
-from engine.drivers.linux.storage.tar_writer import TreeWriter
+from engine.drivers.linux.storage.tar_writer import TreeWriter, left_out
 from engine.drivers.linux.storage.tree_copy import AS_IT_IS, Attributes, Copier
 from engine.drivers.linux.storage.tree_digest import TreeDigest
-from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError, remove_tree
 from engine.drivers.linux.storage.worker import TaskError
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import Action, EditFields, NamedOwner
 
-Links = dict[bytes, str] | None
+Links = Table | None
 """Paths in the target that are to be hard links, with their files on the host; None to copy files."""
 _USER_FILE_BYTES_MAX = 10 << 20
 _READ_BYTES_MAX = 64 << 20
@@ -48,13 +50,13 @@ def edit_tree(fields: EditFields) -> None:
         target = stage.writable(fields["lowers"], fields["upper"], fields["work"])
         sources = [stage.readable(lowers) for lowers in fields["sources"]]
         # Links are created when the tree is complete. Of the later actions, only copies do not need to see these files.
-        links: dict[bytes, str] = {}
+        links = Table()
         for number, action in enumerate(actions):
             linked = all(each["kind"] == "copy" for each in actions[number:]) and _is_plain(action, fields)
             _PERFORMERS[action["kind"]](action, target, sources, links if linked else None)
-        held = {parent: _copied_up(target, parent) for parent in dict.fromkeys(split(place)[0] for place in links)}
-    if links:
-        _make_links(fields["upper"], links, held)
+        for parent, _ in groupby(links.items(), _parent_of):
+            _copy_up(target, parent)
+    _make_links(fields["upper"], links)
 
 
 def digest_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
@@ -69,7 +71,7 @@ def digest_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
             path, follow = os.fsencode(one["path"]), one["follow_symlink"]
             paths = matches(root, path, follow=follow) if one["wildcard"] else [path]
             selected = selection(one["include"], one["exclude"])[0]
-            digest = digests.of(paths, selected, follow=follow, named=one["wildcard"]) if paths else ""
+            digest = digests.of(paths, selected, follow=follow, named=one["wildcard"])
             found.append({"digest": digest})
         return found
 
@@ -88,7 +90,7 @@ def receive_tree(fields: dict[str, Any]) -> dict[str, Any]:
     directory (exists, empty)."""
     raw = io.FileIO(0, closefd=False)
     root = Root(fields["directory"])
-    unpacker = Unpacker(root.fd, Rules(layer=False, owner=(0, 0)))
+    unpacker = Unpacker(root.fd, Rules(layer=False, owner=(0, 0)), spills=True)
     try:
         reader = TarReader(plain_source(raw))
         unpacker.apply(reader)
@@ -105,8 +107,11 @@ def archive_tree(fields: dict[str, Any]) -> None:
     """Write a tar of the whole tree to stdout. fields: place, lowers."""
     with stage_of(fields["place"]) as stage:
         root = stage.readable(fields["lowers"])
-        writer = TreeWriter(1)
-        writer.tree(f"/proc/self/fd/{root.fd}/.".encode(), b"", skip_root=True)
+        writer, fd = TreeWriter(1, spills=True), root.directory(b"")
+        for path, found in walk(fd, b""):
+            with left_out():
+                writer.entry(b"/proc/self/fd/%d/%s" % (fd, path), path, found)
+        os.close(fd)
         writer.finish()
 
 
@@ -119,17 +124,17 @@ def link_tree(fields: dict[str, Any]) -> int:
 
 def _link_directory(source: str, target: str) -> int:
     size = 0
-    folders = []
+    folders = Table()
     origin, into = (os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) for path in (source, target))
     for entry in os.scandir(origin):
         if entry.is_dir(follow_symlinks=False):
-            folders.append(entry.name)
+            folders[os.fsencode(entry.name)] = b""
         else:
             _link(f"{source}/{entry.name}", into, entry.name)
             size += entry.stat().st_size if entry.is_file(follow_symlinks=False) else 0
     os.close(origin)
     os.close(into)
-    for name in folders:
+    for name in (os.fsdecode(each) for each, _ in folders.items()):
         os.mkdir(f"{target}/{name}", 0o700)
         size += _link_directory(f"{source}/{name}", f"{target}/{name}")
     found = os.stat(source)
@@ -234,38 +239,41 @@ def _is_plain(action: Action, fields: EditFields) -> bool:
 # --- hard links ---
 
 
-def _copied_up(target: Root, directory: bytes) -> tuple[int, int]:
-    """Copy a directory to the upper layer by setting its times to their current values. Returns the times."""
-    fd = target.directory(directory)
+def _parent_of(link: tuple[bytes, bytes]) -> bytes:
+    return split(link[0])[0]
+
+
+def _copy_up(target: Root, directory: bytes) -> None:
+    """Copy a directory to the upper layer by setting its times to their current values."""
+    with _keeping_times(target, directory):
+        pass
+
+
+@contextlib.contextmanager
+def _keeping_times(root: Root, directory: bytes) -> Iterator[int]:
+    fd = root.directory(directory)
     try:
         found = os.fstat(fd)
-        times = (found.st_atime_ns, found.st_mtime_ns)
-        os.utime(fd, ns=times)
-        return times
+        yield fd
+        os.utime(fd, ns=(found.st_atime_ns, found.st_mtime_ns))
     finally:
         os.close(fd)
 
 
-def _make_links(upper: str, links: dict[bytes, str], held: dict[bytes, tuple[int, int]]) -> None:
-    """Create the links in the upper layer, which is no longer mounted. They replace whiteouts. held: the directories of
-    the links, with their times."""
+def _make_links(upper: str, links: Table) -> None:
+    """Create the links in the upper layer, which is no longer mounted. They replace whiteouts."""
     root = Root(upper)
-    by_parent: dict[bytes, list[tuple[bytes, str]]] = {}
-    for place, source in links.items():
-        parent, base = split(place)
-        by_parent.setdefault(parent, []).append((base, source))
-    for parent, files in by_parent.items():
-        fd = root.directory(parent)
-        try:
-            there = {entry.name for entry in os.scandir(fd)}
-            for base, source in files:
-                name = os.fsdecode(base)
-                if name in there and is_whiteout(os.stat(base, dir_fd=fd, follow_symlinks=False)):
-                    os.unlink(base, dir_fd=fd)
-                _link(source, fd, name)
-            os.utime(fd, ns=held[parent])
-        finally:
-            os.close(fd)
+    for parent, files in groupby(links.items(), _parent_of):
+        with _keeping_times(root, parent) as fd:
+            for place, origin in files:
+                source, name = os.fsdecode(origin), os.fsdecode(split(place)[1])
+                try:
+                    _link(source, fd, name)
+                except FileExistsError:
+                    if not is_whiteout(os.lstat(name, dir_fd=fd)):
+                        raise
+                    os.unlink(name, dir_fd=fd)
+                    _link(source, fd, name)
     root.close()
 
 
@@ -291,16 +299,16 @@ def _copy(action: Action, target: Root, sources: list[Root], links: Links) -> No
     destination = os.fsencode(action["dest"])
     if not action["create_dest"] and target.stat(split(target.resolve(destination))[0]) is None:
         raise TaskError("system", f"failed to stat {action['dest']}: no such file or directory")
-    paths = _sources_of(action, source)
-    if not paths and not action["empty_wildcard"]:
-        raise TaskError("not found", f"{action['src']} not found")
-    for path in paths:
+    path = None
+    for path in _sources_of(action, source):
         if action["unpack"] and _unpacked(source, path, copier, target, destination, attributes):
             continue
         copier.copy(source, path, destination, follow=action["follow_symlink"], contents=action["dir_contents"])
+    if path is None and not action["empty_wildcard"]:
+        raise TaskError("not found", f"{action['src']} not found")
 
 
-def _sources_of(action: Action, root: Root) -> list[bytes]:
+def _sources_of(action: Action, root: Root) -> Iterable[bytes]:
     """Return the paths of a copy. A path without wildcards is returned whether it exists or not."""
     path = os.fsencode(action["src"])
     return matches(root, path, follow=action["follow_symlink"]) if action["wildcard"] else [path]
@@ -319,7 +327,7 @@ def _unpacked(
     with open(source.open(place, os.O_RDONLY), "rb", buffering=0) as file:
         reader = TarReader(plain_source(file))
         try:
-            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), into).apply(reader)
+            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), into, spills=True).apply(reader)
             reader.drain()
         except (TarError, UnpackError, CompressionError) as error:
             raise TaskError("invalid", f"failed to unpack {os.fsdecode(path)}: {error}") from error
@@ -393,7 +401,7 @@ def _remove(action: Action, target: Root, sources: list[Root], _links: Links) ->
         fd = target.directory(parent)
         try:
             if stat.S_ISDIR(found.st_mode):
-                shutil.rmtree(base, dir_fd=fd)
+                remove_tree(fd, base)
             else:
                 os.unlink(base, dir_fd=fd)
         finally:

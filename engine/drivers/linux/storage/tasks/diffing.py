@@ -20,6 +20,7 @@ from engine.drivers.linux.storage.overlay_view import (
     lower_entry,
     names_below,
 )
+from engine.drivers.linux.storage.spilling import sorted_names
 from engine.drivers.linux.storage.tar_writer import TreeWriter, header, left_out
 from engine.drivers.linux.storage.tree_comparison import ADDED, DELETED, MODIFIED, archive_compared, compared
 from engine.drivers.linux.storage.unpack import OPAQUE_MARKER, WHITEOUT_PREFIX
@@ -45,7 +46,7 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
     synced, because it becomes a blob by a rename."""
     with open(fields["destination"], "xb+") as file:
         follower = _Follower(file.fileno())
-        writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
+        writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"), spills=True)
         if fields.get("whole"):
             archive_compared(writer, fields)
         else:
@@ -126,7 +127,7 @@ def _same_directory(upper: os.stat_result, lower: os.stat_result) -> bool:
 def _archive(writer: TreeWriter, directory: bytes, name: bytes) -> None:
     """Archive everything below a directory, sorted. Whiteouts are written as .wh. files, as in layers. Files that
     vanish meanwhile are omitted, because the container may be running."""
-    for child in sorted(os.listdir(directory)):
+    for child in sorted_names(directory):
         with left_out():
             _archive_child(writer, directory + b"/" + child, name, child)
 

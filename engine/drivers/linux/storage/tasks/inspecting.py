@@ -15,11 +15,12 @@ from typing import Any
 
 from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.rooted import Root, split
+from engine.drivers.linux.storage.rooted import Root, split, walk
+from engine.drivers.linux.storage.spilling import Table
 from engine.drivers.linux.storage.tar_reader import REGULAR, TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter
 from engine.drivers.linux.storage.tasks.building import stage_of, with_stdin
-from engine.drivers.linux.storage.tasks.synchronizing import described, walk
+from engine.drivers.linux.storage.tasks.synchronizing import described
 from engine.drivers.linux.storage.tree_comparison import archive_compared
 from engine.drivers.linux.storage.unpack import Rules, Unpacker
 from engine.drivers.linux.storage.worker import TaskError
@@ -43,7 +44,7 @@ def list_entries(fields: Fields) -> list[str]:
             names = sorted(map(os.fsencode, fnmatch.filter(os.listdir(fd), fields["pattern"] or "*")))
         if len(names) > ENTRIES_MAX:
             raise TaskError("invalid", f"{fields['path']} has more than {ENTRIES_MAX} entries")
-        entries = [described(fd, name, os.lstat(name, dir_fd=fd), {}) for name in names]
+        entries = [described(fd, name, os.lstat(name, dir_fd=fd), Table()) for name in names]
         os.close(fd)
     for entry in entries:  # the message has UTF-8
         entry.path, entry.link = (text.decode(errors="replace").encode() for text in (entry.path, entry.link))
@@ -84,11 +85,11 @@ def subtract_tree(fields: Fields) -> None:
         stage_of(fields["place"]) as stage,
         tempfile.TemporaryFile(buffering=0, dir=f"{fields['directory']}/..") as tar,
     ):
-        writer = TreeWriter(tar.fileno())
+        writer = TreeWriter(tar.fileno(), spills=True)
         upper = f"/proc/self/fd/{stage.readable(fields['upper']).fd}"
         archive_compared(writer, {"upper": upper, "lowers": fields["lower"]})
         writer.finish()
         tar.seek(0)
         target = Root(fields["directory"])
-        Unpacker(target.fd, Rules(layer=True)).apply(TarReader(plain_source(tar)))
+        Unpacker(target.fd, Rules(layer=True), spills=True).apply(TarReader(plain_source(tar)))
         target.close()

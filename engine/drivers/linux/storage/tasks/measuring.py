@@ -7,8 +7,10 @@ import contextlib
 import json
 import os
 import stat
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree_comparison import changed_size
 
 if TYPE_CHECKING:
@@ -33,18 +35,24 @@ def _measured(tree: str | DiffFields) -> int:
 def tree_size(path: str) -> int:
     """Return the bytes of files in a tree; hard links count once. Files that vanish meanwhile do not count, and a
     missing tree has size 0."""
-    total = 0
-    seen: set[tuple[int, int]] = set()
-    waiting = [path]
-    while waiting:
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(waiting.pop()) as children:
-            for child in children:
-                with contextlib.suppress(FileNotFoundError):
-                    found = child.stat(follow_symlinks=False)
-                    if stat.S_ISDIR(found.st_mode):
-                        waiting.append(child.path)
-                    elif found.st_nlink == 1 or (found.st_dev, found.st_ino) not in seen:
-                        if found.st_nlink > 1:
-                            seen.add((found.st_dev, found.st_ino))
-                        total += found.st_size
+    total, seen, level = 0, Table(), Table()
+    level[os.fsencode(path)] = b""
+    is_deeper = True
+    while is_deeper:
+        directories, level, is_deeper = level, Table(), False
+        for directory, _ in directories.items():
+            for child, found in _children(directory):
+                if stat.S_ISDIR(found.st_mode):
+                    level[child], is_deeper = b"", True
+                elif found.st_nlink == 1 or seen.get(inode_of(found)) is None:
+                    if found.st_nlink > 1:
+                        seen[inode_of(found)] = b""
+                    total += found.st_size
     return total
+
+
+def _children(directory: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(directory) as children:
+        for child in children:
+            with contextlib.suppress(FileNotFoundError):
+                yield child.path, child.stat(follow_symlinks=False)

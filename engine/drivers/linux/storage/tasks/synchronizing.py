@@ -18,12 +18,19 @@ from typing import Any, BinaryIO
 from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.listings import skip_if_same
 from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
-from engine.drivers.linux.storage.rooted import Root, joined
+from engine.drivers.linux.storage.rooted import Root, walk
+from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.tasks.building import stage_of
 from engine.drivers.linux.storage.worker import TaskError, report
 from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
 ENTRIES_MAX = 10_000_000
+REQUESTS_MAX = 2048
+"""Files that are requested and not complete. Their requests fit into the smallest window of HTTP/2. With more, both
+sides could wait for each other to read."""
+OPEN_FILES_MAX = 64
+"""Clients send four files at once."""
+ENTRY_BYTES_MAX = 128 << 10
 _DATA_BYTES = 32 << 10
 _REPORT_BYTES = 1 << 20
 _NAMES_MAX = 20
@@ -62,28 +69,35 @@ class _File:
 
     __slots__ = ("digest", "entry", "fd")
 
-    def __init__(self, entry: Entry) -> None:
+    def __init__(self, entry: Entry, fd: int) -> None:
         self.entry = entry
-        self.fd = -1
+        self.fd = fd
         self.digest = hashlib.sha256()
 
 
 class _Receiver:
+    """Its tables have saved entries by their numbers."""
+
     def __init__(self, directory: str, previous: str, listing: BinaryIO) -> None:
         self._listing = listing
         self._replies = bytearray()
-        self._links: list[Entry] = []
+        self._links = Table()
         """Further names of files, whose contents may not have arrived yet."""
         self._tree = Root(directory)
         self._before = Root(previous) if previous else None
         self._entries = 0
-        self._same: list[Entry] = []
+        self._same = Table()
         """Entries that are unchanged and not created yet, because all of them may be unchanged."""
         self._differs = self._before is None
         self._new = self._missing = self._changed = 0
         self._names: list[str] = []
-        self._wanted: dict[int, _File] = {}
-        self._directories: list[Entry] = []
+        self._wanted = Table()
+        """Regular files whose data has not begun."""
+        self._next = 0
+        """The first entry for which no request was considered."""
+        self._requested: set[int] = set()
+        self._open: dict[int, _File] = {}
+        self._directories = Table()
         self._is_told = self._is_complete = False
         self._size = self._unreported = 0
         self._parent = b"", self._tree.directory(b"")
@@ -122,11 +136,19 @@ class _Receiver:
             raise TaskError("invalid", f"error from sender: {packet.data.decode(errors='replace')}")
         elif packet.kind == packets.END:
             return True
-        if self._is_told and not self._wanted and not self._is_complete:
+        self._request_more()
+        if self._is_told and not self._requested and not self._is_complete:
             self._is_complete = True
             self._finish()
             self._replies += packets.framed(packets.END)
         return False
+
+    def _request_more(self) -> None:
+        while self._next < self._entries and len(self._requested) < REQUESTS_MAX:
+            if self._wanted.get(_key(self._next)) is not None:
+                self._requested.add(self._next)
+                self._replies += packets.framed(packets.REQUEST, self._next)
+            self._next += 1
 
     # -- attributes ----------------------------------------------------------------------------------------------------
 
@@ -135,13 +157,16 @@ class _Receiver:
         if self._entries > ENTRIES_MAX:
             raise TaskError("invalid", "too many files in the build context")
         entry.path = _checked(entry.path)
+        if entry.xattrs:
+            entry.xattrs = {name: value for name, value in entry.xattrs.items() if _is_kept(name)}
         if self._is_as_before(entry):
             if self._differs:
-                self._link(entry)
+                self._link(entry, number)
             else:
-                self._same.append(entry)
+                self._same[_key(number)] = _saved(entry)
             return
-        self._make_same()
+        if not self._differs:
+            self._make_same()
         if self._before is not None and not stat.S_ISDIR(entry.mode):
             self._name(entry.path)
         self._make(entry, number)
@@ -155,9 +180,9 @@ class _Receiver:
     def _make_same(self) -> None:
         """At the first difference, create all entries that were unchanged so far."""
         self._differs = True
-        same, self._same = self._same, []
-        for entry in same:
-            self._link(entry)
+        same, self._same = self._same, Table()
+        for key, saved in same.items():
+            self._link(Entry.restored(saved), int.from_bytes(key))
 
     def _compare_count(self) -> None:
         """Whether more was there before."""
@@ -192,10 +217,10 @@ class _Receiver:
         finally:
             os.close(fd)
 
-    def _link(self, entry: Entry) -> None:
+    def _link(self, entry: Entry, number: int) -> None:
         """Create an unchanged entry."""
         if not stat.S_ISREG(entry.mode):
-            self._make(entry, -1)
+            self._make(entry, number)
             return
         parent, name = self._place(entry.path)
         assert self._before is not None, "it was compared with it"
@@ -204,17 +229,13 @@ class _Receiver:
     def _make(self, entry: Entry, number: int) -> None:
         kind = stat.S_IFMT(entry.mode)
         if kind == stat.S_IFREG:
-            if entry.link:
-                self._links.append(entry)
-            else:
-                self._wanted[number] = _File(entry)
-                self._replies += packets.framed(packets.REQUEST, number)
+            (self._links if entry.link else self._wanted)[_key(number)] = _saved(entry)
             return
         parent, name = self._place(entry.path)
         path = f"/proc/self/fd/{parent}/{os.fsdecode(name)}"
         if kind == stat.S_IFDIR:
             os.mkdir(name, 0o700, dir_fd=parent)
-            self._directories.append(entry)
+            self._directories[_key(number)] = _saved(entry)
         elif kind == stat.S_IFLNK:
             os.symlink(entry.link, name, dir_fd=parent)
         elif kind == stat.S_IFSOCK:
@@ -235,13 +256,7 @@ class _Receiver:
 
     def _data(self, packet: Packet) -> None:
         """Write a file's data. An empty packet ends the file."""
-        file = self._wanted.get(packet.number)
-        if file is None:
-            raise PacketError(f"invalid file request {packet.number}")
-        if file.fd < 0:
-            parent, name = self._place(file.entry.path)
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-            file.fd = os.open(name, flags, file.entry.mode & 0o777, dir_fd=parent)
+        file = self._open.get(packet.number) or self._create(packet.number)
         if packet.data:
             file.digest.update(packet.data)
             view = memoryview(packet.data)
@@ -249,11 +264,24 @@ class _Receiver:
                 view = view[os.write(file.fd, view) :]
             self._count(len(packet.data))
             return
-        del self._wanted[packet.number]
+        del self._open[packet.number]
+        self._requested.remove(packet.number)
         with contextlib.suppress(OSError):  # without xattrs, the digest is computed again later
             os.setxattr(file.fd, DIGEST_XATTR, file.digest.digest())
         _dress(file.fd, file.entry)
         os.close(file.fd)
+
+    def _create(self, number: int) -> _File:
+        saved = self._wanted.pop(_key(number))
+        if saved is None or number not in self._requested:
+            raise PacketError(f"invalid file request {number}")
+        if len(self._open) >= OPEN_FILES_MAX:
+            raise PacketError(f"more than {OPEN_FILES_MAX} files are sent at once")
+        entry = Entry.restored(saved)
+        parent, name = self._place(entry.path)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+        self._open[number] = _File(entry, os.open(name, flags, entry.mode & 0o777, dir_fd=parent))
+        return self._open[number]
 
     def _count(self, size: int) -> None:
         self._size += size
@@ -266,11 +294,11 @@ class _Receiver:
         """Set the times of directories after everything in them was created."""
         if not self._differs:
             return
-        for entry in self._links:
+        for entry in _entries_of(self._links):
             self._tree.link(_checked(entry.link), *self._place(entry.path))
         if self._missing:
             self._name_missing()
-        for entry in reversed(self._directories):
+        for entry in _entries_of(self._directories):
             fd = self._tree.directory(entry.path)
             os.utime(fd, ns=(entry.mtime_ns, entry.mtime_ns))
             os.close(fd)
@@ -285,6 +313,25 @@ class _Receiver:
                     self._name(path)
         finally:
             os.close(fd)
+
+
+def _is_kept(xattr: bytes) -> bool:
+    return xattr.startswith(_KEPT_XATTRS) and not is_private(xattr)
+
+
+def _key(number: int) -> bytes:
+    return number.to_bytes(8)
+
+
+def _saved(entry: Entry) -> bytes:
+    saved = entry.saved()
+    if len(saved) > ENTRY_BYTES_MAX:
+        raise PacketError(f"the attributes of {os.fsdecode(entry.path[:200])!r} are too large")
+    return saved
+
+
+def _entries_of(table: Table) -> Iterator[Entry]:
+    return (Entry.restored(saved) for _, saved in table.items())
 
 
 def _checked(path: bytes) -> bytes:
@@ -304,9 +351,8 @@ def _dress(path: str | int, entry: Entry) -> None:
     if not stat.S_ISLNK(entry.mode) and (options or entry.mode & 0o7000):
         os.chmod(path, stat.S_IMODE(entry.mode))
     for name, value in entry.xattrs.items():
-        if name.startswith(_KEPT_XATTRS) and not is_private(name):
-            with contextlib.suppress(OSError):
-                os.setxattr(path, name, value, **options)
+        with contextlib.suppress(OSError):
+            os.setxattr(path, name, value, **options)
     os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), **options)
 
 
@@ -333,18 +379,17 @@ def send_files(fields: dict[str, Any]) -> None:
     with stage_of(fields["place"]) as stage:
         root = stage.readable(fields["lowers"])
         fd = root.directory(b"")
-        paths: list[bytes] = []
-        names: dict[tuple[int, int], bytes] = {}
-        for path, found in walk(fd, b""):
-            paths.append(path)
+        paths, names = Table(), Table()
+        for number, (path, found) in enumerate(walk(fd, b"")):
+            paths[_key(number)] = path
             _say(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, found, names))))
         _say(packets.framed(packets.STAT))
         os.close(fd)
         for packet in packets.packets(_chunks()):
             if packet.kind == packets.REQUEST:
-                if packet.number >= len(paths):
+                if (wanted := paths.get(_key(packet.number))) is None:
                     raise TaskError("invalid", f"invalid file id {packet.number}")
-                _send(root, paths[packet.number], packet.number)
+                _send(root, wanted, packet.number)
             elif packet.kind == packets.END:
                 _say(packets.framed(packets.END))
                 return
@@ -353,30 +398,16 @@ def send_files(fields: dict[str, Any]) -> None:
         raise TaskError("unavailable", "the client has gone")
 
 
-def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
-    """Yield a directory before its contents, sorted by name."""
-    for name in sorted(map(os.fsencode, os.listdir(directory))):
-        found = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        path = joined(below, name)
-        yield path, found
-        if stat.S_ISDIR(found.st_mode):
-            fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-            try:
-                yield from walk(fd, path)
-            finally:
-                os.close(fd)
-
-
-def described(root: int, path: bytes, found: os.stat_result, names: dict[tuple[int, int], bytes]) -> Entry:
+def described(root: int, path: bytes, found: os.stat_result, names: Table) -> Entry:
     """names: the first name of each file that has several, by inode."""
     entry = Entry()
     entry.path, entry.mode, entry.uid, entry.gid = path, found.st_mode, found.st_uid, found.st_gid
     entry.mtime_ns = found.st_mtime_ns
     if stat.S_ISREG(found.st_mode):
         entry.size = found.st_size
-        inode = (found.st_dev, found.st_ino)
-        if found.st_nlink > 1 and names.setdefault(inode, path) != path:
-            entry.link = names[inode]
+        if found.st_nlink > 1:
+            entry.link = names.get(inode_of(found)) or b""
+            names[inode_of(found)] = entry.link or path
     elif stat.S_ISLNK(found.st_mode):
         entry.link = os.readlink(path, dir_fd=root)
     elif stat.S_ISCHR(found.st_mode) or stat.S_ISBLK(found.st_mode):
