@@ -217,3 +217,12 @@ def test_a_secret_cannot_be_written_and_a_lock_is_taken_once(engine: Engine, tmp
     locks = " ".join(f"--mount=type=cache,id=one,sharing=locked,target=/{name}" for name in "ab")
     dockerfile = f"RUN {locks} --mount=type=secret,id=s ! tee /run/secrets/s < /etc/passwd\n"
     assert "Read-only file system" in build(engine, tmp_path, dockerfile, "--secret", "id=s,env=PATH")
+
+
+def test_a_cache_mount_does_not_share_files_with_the_tree_that_it_starts_from(engine: Engine, tmp_path: Path) -> None:
+    """A step would change the layer of an image, for all of its containers."""
+    build(engine, tmp_path, "FROM scratch\nCOPY Dockerfile /d/f\n", "-t", "origin")
+    said = build(engine, tmp_path, """RUN --mount=type=cache,id=copy,from=origin,source=/d,target=/c echo spoilt > /c/f
+RUN --mount=from=origin,target=/o tr a-z A-Z < /o/d/f
+""")  # fmt: skip
+    assert "FROM SCRATCH" in said and "SPOILT" not in said

@@ -153,7 +153,7 @@ class LinuxBuildTrees:
             action = FileAction(input=-1, copy=everything)
         self._unlisted.add(making)
         try:
-            await self.edit(making, (), [action], [tree])
+            await self.edit(making, (), [action], [tree], linked=False)
             await self._place_cache(making, name, directory)
         finally:
             self._unlisted.discard(making)
@@ -190,7 +190,10 @@ class LinuxBuildTrees:
         """Return a path that is short enough for a socket in it: socket paths have at most 107 bytes."""
         return f"{self._memory}/{os.path.basename(self._places.built(part))[:24]}"
 
-    async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
+    async def edit(
+        self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree], *, linked: bool = True
+    ) -> None:
+        """linked: False for a part whose files will be written in place. It shares none with its sources."""
         lowers = self.directories(below)
         async with self._making(part, lowers) as directory:
             given = {
@@ -199,6 +202,7 @@ class LinuxBuildTrees:
                 "work": f"{directory}/work",
                 "sources": [self.directories(source) for source in sources],
                 "actions": [_described(action) for action in actions],
+                "linked": linked,
             }
             await self._run("edit_tree", given)
 

@@ -230,7 +230,7 @@ def stage_of(place: str) -> Iterator[Stage]:
 
 def _is_plain(action: Action, fields: EditFields) -> bool:
     """Whether the source of a copy is a single directory on the same file system as the target's upper layer."""
-    if action["source"] < 0:
+    if action["source"] < 0 or not fields["linked"]:
         return False
     source = fields["sources"][action["source"]]
     return len(source) == 1 and os.stat(source[0]).st_dev == os.stat(fields["upper"]).st_dev

@@ -126,7 +126,8 @@ class Action(TypedDict, total=False):
 
 
 class EditFields(TypedDict):
-    """lowers: topmost first. sources: further trees, each a list of directories."""
+    """lowers: topmost first. sources: further trees, each a list of directories. linked: whether copies may be
+    hard links."""
 
     place: str
     lowers: list[str]
@@ -134,3 +135,4 @@ class EditFields(TypedDict):
     work: str
     sources: list[list[str]]
     actions: list[Action]
+    linked: bool
