@@ -38,6 +38,8 @@ STATUS_PAUSE_S = 0.1
 """Clients draw no more often."""
 BEGIN_S = 20.0
 """How long a call waits for the `Solve` of its build."""
+LENDING_S = 600.0
+"""How long a finished build keeps its session open for others. They read their contexts first, after their pulls."""
 
 
 class Control:
@@ -123,7 +125,8 @@ class Control:
 
     async def _solve(self, cause: Cause, call: Call) -> bytes:
         """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
-        because the client closes the session when it has the answer. A failed build answers at once."""
+        because the client closes the session when it has the answer. A failed build answers at once, any other after
+        LENDING_S at the latest."""
         request = await read_request(call, m.SolveRequest)
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
@@ -141,8 +144,9 @@ class Control:
             self._bridges.pop(request.ref, None)
             self._builds.history.keep(request.ref, details)
             self._wake()
-        while any(bridge.borrows(request.session) for bridge in self._bridges.values()):
-            await self._changed.wait()
+        with trio.move_on_after(LENDING_S):
+            while any(bridge.borrows(request.session) for bridge in self._bridges.values()):
+                await self._changed.wait()
         return encode(m.SolveResponse(exporter_response=response))
 
     async def _run(self, job: Job, request: m.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:

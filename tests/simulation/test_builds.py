@@ -1,0 +1,43 @@
+"""BuildKit's protocol with a simulated engine, where waiting takes no time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+import trio.testing
+
+from engine.build import messages as m
+from engine.build import operations as op
+from engine.build.wire import encode
+from engine.reactors.build.bridge import SERVICE
+from engine.reactors.build.control import LENDING_S
+from tests.compat.test_build_protocol import CONTROL, calling, solving, step
+from tests.simulation.lives import IMAGE
+from tests.simulation.test_mended import World, play
+from tests.support.served_engine import CAUSE
+
+
+def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
+    borrowed = solving("", step(op.Source(identifier="local://context", attributes={"local.session": "lent"})))
+    image = solving("", step(op.Source(identifier=f"docker-image://{IMAGE}")))
+
+    async def story(world: World) -> None:
+        await world.ask("GET", "/networks", status=200)
+        assert world.lives.engine is not None
+        builds = await world.lives.engine._reactors.builds.service()
+        ours, theirs = trio.testing.memory_stream_pair()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(builds.serve_grpc, theirs, b"", CAUSE)
+            async with calling(ours) as caller:
+                nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(m.SolveRequest(ref="endless")))
+                request = encode(m.BridgeSolveRequest(definition=borrowed.definition))
+                await caller.call(f"{SERVICE}/Solve", request, (("buildkit-controlapi-buildid", "endless"),))
+                begun = trio.current_time()
+                request = encode(m.SolveRequest(ref="lender", session="lent", definition=image.definition))
+                with trio.fail_after(LENDING_S + 60):
+                    await caller.call(f"{CONTROL}/Solve", request)
+                assert trio.current_time() - begun >= LENDING_S
+                nursery.cancel_scope.cancel()
+
+    play(tmp_path, story)
