@@ -3,7 +3,7 @@
 The points are those of an undisturbed run of the operation: before and after each append to the log and each call of a
 driver, and the first call of each function of the supervisor and of its child processes. Afterwards the state is that
 before or after the operation, acknowledged changes are kept, no intent is open, nothing is left over, the log verifies,
-and the operation can be repeated.
+and the operation can be repeated. A repeated build succeeds, and runs none of its finished steps again.
 
 `ISHMAEL_CRASH_MATRIX=full` tries all of them (`make crash-matrix`) and writes the results for docs/reliability.md to
 the file in `ISHMAEL_CRASH_TABLE`. Otherwise a sample is drawn with `ISHMAEL_SEED`.
@@ -17,21 +17,24 @@ import http.client
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from engine.aggregates.build import BuildStepDone
 from replay.verify import verify
 from tests.crash.points.control import VARIABLE, Control
 from tests.crash.points.nursery import Nursery
-from tests.crash.points.operations import OPERATIONS, Call, Place, look, tidy
-from tests.support.audit import TRASH, settled_without_leaks
+from tests.crash.points.operations import OPERATIONS, Buildx, Call, Place, look, tidy
+from tests.support.audit import TRASH, events_of, settled_without_leaks
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
 from tests.support.registry import running_registry
@@ -43,6 +46,8 @@ SAMPLE = int(os.environ.get("ISHMAEL_CRASH_SAMPLE", "2"))
 """The number of points of each operation in a sample."""
 PART = os.environ.get("ISHMAEL_CRASH_PART", "1/1")
 """The part of the points to try, of how many parts, so that several machines can share the work."""
+ONLY = os.environ.get("ISHMAEL_CRASH_ONLY", "")
+"""A regular expression that chooses among the deaths, each written as `point: victim`."""
 SEED = os.environ.get("ISHMAEL_SEED") or str(random.randrange(1_000_000))
 VICTIMS = ("engine", "supervisor", "both")
 ANSWER_S = 40.0
@@ -78,14 +83,14 @@ class PointedEngine(Engine):
 class Request(threading.Thread):
     """One request, and its status; 0 without a response."""
 
-    def __init__(self, engine: Engine, call: Call) -> None:
+    def __init__(self, engine: Engine, call: Call | Buildx) -> None:
         super().__init__(daemon=True)
         self._engine, self._call = engine, call
         self.status, self.answer = 0, b""
 
     def run(self) -> None:
         with contextlib.suppress(OSError, http.client.HTTPException):
-            self.status, self.answer = self._engine.request(*self._call)
+            self.status, self.answer = self._call.send(self._engine)
 
     @property
     def acknowledged(self) -> bool:
@@ -120,12 +125,13 @@ def rehearse(place: Place, operation: str) -> tuple[list[str], dict[str, Any], d
     settled_without_leaks(place.engine, besides=TRASH)
     control.disarm()
     assert request.status, f"{operation} was not answered"
+    assert request.acknowledged or "build" not in operation, request.answer
     behind = look(place.engine)
     tidy(place)
     return control.names(), before, behind
 
 
-def strike(place: Place, operation: str, point: str, victim: str) -> tuple[Request, Call, bool]:
+def strike(place: Place, operation: str, point: str, victim: str) -> tuple[Request, Call | Buildx, bool]:
     """Execute the operation with a death at a point. Also return whether the point was reached, because runs differ
     slightly."""
     engine, control = place.engine, place.engine.control  # type: ignore[attr-defined]
@@ -147,11 +153,11 @@ def strike(place: Place, operation: str, point: str, victim: str) -> tuple[Reque
     if met and victim != "supervisor":
         engine.start()
     request.join(ANSWER_S)
-    assert not request.is_alive(), f"{call.method} {call.path} hangs"
+    assert not request.is_alive(), f"{operation} hangs"
     return request, call, met
 
 
-def check(place: Place, request: Request, call: Call, victim: str, before: Any, behind: Any) -> None:
+def check(place: Place, request: Request, call: Call | Buildx, victim: str, before: Any, behind: Any) -> None:
     settled_without_leaks(place.engine, besides=TRASH)
     now = look(place.engine)
     allowed = [behind] if request.acknowledged else [before, behind]
@@ -160,9 +166,23 @@ def check(place: Place, request: Request, call: Call, victim: str, before: Any, 
     assert now in allowed, f"{request.status} {request.answer[:300]!r}: {now}, not one of {allowed}"
     verified = verify(place.engine.data_root / "events.db")
     assert verified.whole, verified.findings
-    status, answer = place.engine.request(*call)
+    status, answer = call.send(place.engine)
+    if isinstance(call, Buildx) or call.path.startswith("/build"):
+        assert status == 200 and b'"errorDetail"' not in answer, answer
+        check_builds(place)
     assert status in (200, 201, 204, 304, 400, 403, 404, 409) or b"is not" in answer, (status, answer)
     tidy(place)
+
+
+def check_builds(place: Place) -> None:
+    """No step has run to its end twice, and a prune leaves nothing. Every build has a context of its own."""
+    events = (recorded.event for recorded in events_of(place.engine))
+    runs = Counter(event.step.key for event in events if isinstance(event, BuildStepDone) and not event.found)
+    assert set(runs.values()) == {1}, "a finished step ran again"
+    root, deadline = place.engine.data_root, time.monotonic() + ANSWER_S
+    while left := [*root.glob("builds/*/diff"), *root.glob("cache-mounts/*")]:
+        assert time.monotonic() < deadline, left
+        place.do("POST", "/build/prune?all=1")
 
 
 def without_supervisor(world: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
@@ -184,7 +204,10 @@ def test_whoever_dies_at_whatever_point_of_an_operation(place: Place, operation:
         # Programs that reach a point at the same time overwrite each other's entry
         points, before, behind = rehearse(place, operation)
     assert FIRST_POINTS <= set(points), points
-    cases = [(point, victim) for point in points for victim in VICTIMS]
+    if operation.startswith("buildx"):  # the supervisor does the same as in `build`
+        points = [point for point in points if not point.startswith("in ")]
+    victims = ("engine",) if operation == "buildx with push" else VICTIMS  # it starts no process
+    cases = [(point, victim) for point in points for victim in victims if re.search(ONLY, f"{point}: {victim}")]
     share, shares = map(int, PART.split("/"))
     cases = cases[share - 1 :: shares]
     if not FULL:

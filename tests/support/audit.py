@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from engine.aggregates.build import BuildStepDone, Step
+from engine.aggregates.build import BuildStepDone, BuildStepStarted, Step
 from engine.aggregates.build_cache import ResultsDiscarded
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.container import events
@@ -103,9 +103,12 @@ def leaks(engine: Engine, world: World | None = None) -> list[str]:
     """Return everything that is not in the log, and everything in the log that does not exist."""
     world = world if world is not None else world_of(engine)
     running = engine.process is not None
+    known = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
+    if any(stream.startswith("build:") for stream in world.states):
+        known |= {each.event.part for each in events_of(engine) if isinstance(each.event, BuildStepStarted)}
     found = [
-        *_processes(engine, world),
-        *_cgroups(world),
+        *_processes(engine, world, known),
+        *_cgroups(world, known),
         *_mounts(engine, world),
         *ledgers(world),
         *_links(engine, world, pool=POOL_MAX if running else 0),
@@ -136,9 +139,9 @@ def members() -> dict[str, set[int]]:
     return found
 
 
-def _processes(engine: Engine, world: World) -> Iterator[str]:
+def _processes(engine: Engine, world: World, known: set[str]) -> Iterator[str]:
+    """known: the ids of all containers and build steps in the log."""
     here = members()
-    known = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
     alive = _alive(world)
     for container_id in known & here.keys() - alive.keys():
         yield f"processes {sorted(here[container_id])} run in container {container_id[:12]}, which does not"
@@ -175,9 +178,8 @@ def _hierarchies() -> list[Path]:
     return [path / "docker" for path in found if (path / "docker").is_dir()]
 
 
-def _cgroups(world: World) -> Iterator[str]:
+def _cgroups(world: World, known: set[str]) -> Iterator[str]:
     alive = _alive(world)
-    known = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
     for hierarchy in _hierarchies():
         for name in known.intersection(os.listdir(hierarchy)) - alive.keys():
             yield f"cgroup {hierarchy}/{name} is of a container that does not run"

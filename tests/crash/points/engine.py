@@ -20,10 +20,12 @@ from tests.crash.points.control import Control
 
 EFFECTS = (
     "runtime", "streams", "blobs", "layers", "archives", "rootfs", "files", "folders", "volumes", "host_paths",
-    "networks", "sandboxes", "resolver", "registry",
+    "networks", "sandboxes", "resolver", "registry", "build_trees",
 )  # fmt: skip
 TIMES = 3
 """A repeated call within one operation is a separate point, up to the third time."""
+APPENDS = 100
+"""Every append is a point."""
 
 
 class Pointed:
@@ -64,9 +66,9 @@ def with_points(control: Control) -> None:
         return replace(real, **{port: Pointed(fields[port], port, control) for port in EFFECTS})
 
     def insert_events(self: LogRecorder, *arguments: Any, **options: Any) -> Any:
-        control.point("before append", TIMES)
+        control.point("before append", APPENDS)
         positions = insert(self, *arguments, **options)
-        control.point("after append", TIMES)
+        control.point("after append", APPENDS)
         return positions
 
     bootstrap._drivers = drivers

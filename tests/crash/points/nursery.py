@@ -8,6 +8,7 @@ pid. The engine's files, its processes and its death are the same as usual.
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
 import os
 import select
@@ -80,6 +81,7 @@ def serve(all_asked: IO[str]) -> None:
     from tests.crash.points.control import VARIABLE, Control
     from tests.crash.points.engine import with_points
 
+    importlib.import_module("engine.reactors.build.control")
     with_points(Control(os.environ[VARIABLE]))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     for asked in all_asked:

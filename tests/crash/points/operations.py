@@ -6,11 +6,14 @@ The state afterwards is not defined here: the undisturbed run of an operation sh
 from __future__ import annotations
 
 import json
+import secrets
+import subprocess
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tests.crash.workload import ENDLESS, Workload
-from tests.support.engine import Engine
+from tests.support.buildx import PLUGINS
+from tests.support.engine import COMMAND_S, Engine
 from tests.support.images import TestImage, image_of, layer_of
 from tests.support.registry import TestRegistry
 
@@ -23,6 +26,22 @@ class Call(NamedTuple):
     method: str
     path: str
     body: Any = None
+
+    def send(self, engine: Engine) -> tuple[int, bytes]:
+        return engine.request(*self)
+
+
+class Buildx(NamedTuple):
+    """A command in place of a request. Its status is 200 or 500."""
+
+    words: tuple[str, ...]
+
+    def send(self, engine: Engine) -> tuple[int, bytes]:
+        command = (str(PLUGINS / "docker-buildx"), *self.words)
+        done = subprocess.run(
+            command, env=engine.environment, input=b"", capture_output=True, timeout=COMMAND_S, check=False
+        )
+        return 500 if done.returncode else 200, done.stderr
 
 
 class Place(NamedTuple):
@@ -50,7 +69,7 @@ class Place(NamedTuple):
         self.do("POST", "/containers/victim/start")
 
 
-Operation = Callable[[Place], Call]
+Operation = Callable[[Place], Call | Buildx]
 """Prepares the state, and returns the request to interrupt."""
 
 
@@ -200,8 +219,34 @@ def prune_images(place: Place) -> Call:
 
 def build(place: Place) -> Call:
     """Nothing of it is cached: a copy, a process on the network, an image."""
-    context = layer_of({"Dockerfile": b"FROM busybox\nCOPY f /f\nRUN cat /f > /g\n", "f": b"text"})
-    return Call("POST", "/build?t=built:1&nocache=1", context)
+    context = layer_of({"Dockerfile": b"FROM busybox\nCOPY f /f\nRUN cat /f > /g\n", "f": secrets.token_bytes()})
+    return Call("POST", "/build?t=built:1", context)
+
+
+def buildx(place: Place) -> Buildx:
+    """The same with BuildKit's protocol, and with a secret and a cache mount."""
+    run = "RUN --mount=type=secret,id=s --mount=type=cache,target=/c cat /run/secrets/s > /c/s && cat /f > /g"
+    return _buildx(place, f"FROM busybox\nCOPY f /f\n{run}", "--secret=id=s,env=PATH", "--tag=built:1")
+
+
+def buildx_with_push(place: Place) -> Buildx:
+    """An index with provenance, and the cache in a registry."""
+    name = f"{place.registry.address}/built"
+    options = ("--push", f"--tag={name}:1", f"--cache-to=type=registry,ref={name}:cache")
+    return _buildx(place, "FROM scratch\nCOPY f /f", *options)
+
+
+def _buildx(place: Place, dockerfile: str, *options: str) -> Buildx:
+    folder = place.engine.root / "context"
+    folder.mkdir(exist_ok=True)
+    (folder / "Dockerfile").write_text(dockerfile)
+    (folder / "f").write_bytes(secrets.token_bytes())
+    return Buildx(("build", "--quiet", *options, str(folder)))
+
+
+def prune_builds(place: Place) -> Call:
+    place.do(*build(place))
+    return Call("POST", "/build/prune?all=1")
 
 
 OPERATIONS: dict[str, Operation] = {
@@ -209,7 +254,8 @@ OPERATIONS: dict[str, Operation] = {
     for operation in (
         create, start, failing_start, stop, kill, restart, pause, unpause, remove, remove_by_force, rename, update,
         execute, commit, prune_containers, connect, disconnect, create_network, remove_network, create_volume,
-        remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build,
+        remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
+        buildx_with_push, prune_builds,
     )
 }  # fmt: skip
 KEPT_IMAGE = "busybox:latest"
