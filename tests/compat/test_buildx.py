@@ -283,3 +283,20 @@ def test_errors_name_what_hides_a_file_or_an_image(engine: Engine, tmp_path: Pat
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f /", "f": "", ".dockerignore": "f"})
     assert '"/f": not found (.dockerignore excludes it)' in build(engine, tmp_path, check=False)
     assert "the local image has no linux/s390x" in build(engine, tmp_path, "--platform=linux/s390x", check=False)
+
+
+def test_a_file_has_one_name_unless_it_was_given_more(engine: Engine, tmp_path: Path) -> None:
+    """BLD-03: gzip and cron refuse files with further names. A running container does not notice a prune."""
+    write(tmp_path, {"f": "counted", "pair/x": "", "Dockerfile": """FROM busybox
+COPY f /a
+COPY f /b
+COPY pair /
+RUN test ! /a -ef /b && stat -c %h /a > /count
+"""})  # fmt: skip
+    (tmp_path / "pair/y").hardlink_to(tmp_path / "pair/x")
+    build(engine, tmp_path, "-t", "counted")
+    container = engine.out("run", "-d", "counted", "sleep", "1000")
+    assert engine.out("exec", container, "stat", "-c", "%h", "/a", "/count", "/x").split() == ["1", "1", "2"]
+    engine.cli("builder", "prune", "-af")
+    assert engine.out("exec", container, "cat", "/count", "/b") == "1\ncounted"
+    engine.cli("rm", "-f", container)

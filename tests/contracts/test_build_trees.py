@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import shutil
 import tarfile
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -65,12 +66,12 @@ def names(directory: Path) -> list[str]:
     return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
 
-async def test_a_context_becomes_roots_and_is_copied_by_links(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_a_context_becomes_roots_and_is_copied(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
     await trees.receive(CONTEXT, archive({"app/": None, "app/main.py": b"print()", "notes": b"x"}))
     await trees.edit(STEP, (), [copy("/app", "/srv/")], [(CONTEXT,)])
     copied = where(storage, STEP) / "srv/main.py"
     assert copied.read_bytes() == b"print()"
-    assert (copied.stat().st_uid, copied.stat().st_nlink) == (0, 2)
+    assert (copied.stat().st_uid, copied.stat().st_nlink) == (0, 1)
     assert copied.stat().st_mtime == 1_600_000_000
     assert names(where(storage, STEP)) == ["srv", "srv/main.py"]
 
@@ -211,3 +212,28 @@ async def test_a_new_directory_that_contents_are_copied_into_is_roots(
     await trees.edit(STEP, (), [copy("/dir", "/made")], [(BASE,)])
     made = where(storage, STEP) / "made"
     assert (made.stat().st_uid, (made / "below").stat().st_uid) == (0, 100)
+
+
+async def unclaimed(digests: Sequence[Digest]) -> None:
+    """Nothing is collected here."""
+
+
+@pytest.mark.parametrize("loss", ["prune", "power failure", "deletion by hand"])
+async def test_layers_outlive_their_part(storage: LinuxStorage, trees: LinuxBuildTrees, loss: str) -> None:
+    await trees.write(BASE, {"f": b"text"})
+    packed = await trees.pack(BASE, unclaimed)
+    await storage.layers.discard_layer((await trees.store(BASE, packed, None)).chain_id)
+    first = await trees.store(BASE, packed, None)
+    second = await trees.store(BASE, packed, first.chain_id)
+    assert (first.size, second.size) == (4, 4)
+    assert await trees.read((first.chain_id, second.chain_id, BASE), ["f"]) == {"f": b"text"}
+    if loss == "prune":
+        await trees.discard(BASE)
+    elif loss == "power failure":
+        await trees.recover()
+    else:
+        shutil.rmtree(storage.places.builds)
+        await storage.layers.repair()
+    assert await trees.parts() == ()
+    for lower in storage.layers.lowers((first.chain_id, second.chain_id)):
+        assert (Path(lower, "f").read_bytes(), Path(lower, "f").stat().st_nlink) == (b"text", 1)

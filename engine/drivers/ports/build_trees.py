@@ -188,7 +188,8 @@ class BuildTrees(Protocol):
         ...
 
     async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
-        """Make a sealed part with the files of a layer. `pack` returns `imported` as long as its blob exists."""
+        """Make a sealed part with the files of a layer. imported: its blob, which the caller holds. `pack` returns it
+        as long as it exists."""
         ...
 
     async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:

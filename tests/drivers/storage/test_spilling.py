@@ -12,14 +12,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.aggregates.values.ids import Digest
 from engine.build.keys import Selection
 from engine.drivers.linux.storage import packets, spilling, workers
 from engine.drivers.linux.storage.spilling import Table, sorted_names
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tasks.synchronizing import ENTRY_BYTES_MAX, OPEN_FILES_MAX, REQUESTS_MAX
 from engine.errors import PortError
-from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy
+from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy, unclaimed
 from tests.drivers.storage.test_hostile_senders import FOLDER, LINK, Sender, entry
 
 
@@ -72,9 +71,6 @@ class Client:
 async def built(root: Path) -> tuple[object, ...]:
     """Receive a context twice, and make a layer of it. Return what is known about the layer."""
 
-    async def claim(digests: Sequence[Digest]) -> None:
-        """Nothing is collected here."""
-
     storage = LinuxStorage(str(root))
     trees, files = storage.build_trees, [entry(f"d/{number:04}", size=4) for number in range(REQUESTS_MAX + 100)]
     stats = [entry("d", FOLDER), *files, entry("d/e", FOLDER), entry("d/l", LINK, "e"), entry("d/m", link="d/0001")]
@@ -86,7 +82,7 @@ async def built(root: Path) -> tuple[object, ...]:
         await trees.edit(STEP, (), [copy("/", "/")], [(CONTEXT,)])
         digests = [await trees.digests((part,), [Selection(path="d/*", wildcard=True)]) for part in (CONTEXT, STEP)]
         assert digests[0] == digests[1]
-        return digests, await trees.pack(STEP, claim), await trees.usages([CONTEXT])
+        return digests, await trees.pack(STEP, unclaimed), await trees.usages([CONTEXT])
     finally:
         await storage.workers.retire(idle_s=0)
 

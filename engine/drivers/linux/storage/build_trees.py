@@ -2,7 +2,7 @@
 
 Owns `<data-root>/builds`. Each part has a directory, with its files in `diff` and, until the part is sealed, the
 overlay's `work`. A part is the upper directory of an overlay, so a result need not be copied. Workers process the files
-(tasks/building.py). To make an image's layer from a part, they create hard links.
+(tasks/building.py). An image's layer borrows the directory of its part (lent_parts.py).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import base64
 import contextlib
 import errno
 import hashlib
+import io
 import json
 import os
 import shutil
@@ -34,6 +35,7 @@ from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.incoming import exchange, feed, save
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id
+from engine.drivers.linux.storage.lent_parts import discard_part, lend
 from engine.drivers.linux.storage.measuring import as_data, tree_sizes
 from engine.drivers.linux.storage.part_durability import names_in, recover_parts, settle_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
@@ -48,7 +50,7 @@ from engine.errors import Fault, PortError
 
 MEMORY = "/dev/shm"
 """A file system without a disk, which every host has."""
-_LAYER, _RECEIVED, _NAME = "layer.json", "received", "name"
+_LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "size"
 
 
 class LinuxBuildTrees:
@@ -153,7 +155,7 @@ class LinuxBuildTrees:
             action = FileAction(input=-1, copy=everything)
         self._unlisted.add(making)
         try:
-            await self.edit(making, (), [action], [tree], linked=False)
+            await self.edit(making, (), [action], [tree])
             await self._place_cache(making, name, directory)
         finally:
             self._unlisted.discard(making)
@@ -190,10 +192,7 @@ class LinuxBuildTrees:
         """Return a path that is short enough for a socket in it: socket paths have at most 107 bytes."""
         return f"{self._memory}/{os.path.basename(self._places.built(part))[:24]}"
 
-    async def edit(
-        self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree], *, linked: bool = True
-    ) -> None:
-        """linked: False for a part whose files will be written in place. It shares none with its sources."""
+    async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
         lowers = self.directories(below)
         async with self._making(part, lowers) as directory:
             given = {
@@ -202,7 +201,6 @@ class LinuxBuildTrees:
                 "work": f"{directory}/work",
                 "sources": [self.directories(source) for source in sources],
                 "actions": [_described(action) for action in actions],
-                "linked": linked,
             }
             await self._run("edit_tree", given)
 
@@ -275,18 +273,24 @@ class LinuxBuildTrees:
         return {path: base64.b64decode(one["data"]) for path, one in zip(paths, found, strict=True) if not one["error"]}
 
     async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
-        source = f"{self._places.built(part)}/diff"
         chain_id = chain_id_of(parent, imported.diff_id)
         known = await self._layers.lookup(chain_id)
         if known is not None:
             return known
         with as_port_error("store layer"):
             directory = self._places.new_temporary("layer")
-            os.makedirs(f"{directory}/diff", DIRECTORY_MODE)
+            size = b""
+            with contextlib.suppress(FileNotFoundError):  # only `pack` notes it
+                size = _read_note(f"{self._places.built(part)}/{_SIZE}")
         try:
-            size = await self._run("link_tree", {"source": source, "target": f"{directory}/diff"})
+            with as_port_error("store layer"):
+                is_lent = size.isdigit() and lend(self._places, part, chain_id, directory)
+            if not is_lent:
+                return await self._layers.unpack(
+                    imported.blob.digest, imported.blob.media_type, imported.diff_id, parent
+                )
             meta = LayerMeta(
-                chain_id=chain_id, diff_id=imported.diff_id, parent=parent, size=size, entries=0,
+                chain_id=chain_id, diff_id=imported.diff_id, parent=parent, size=int(size), entries=0,
                 blob=imported.blob.digest, media_type=imported.blob.media_type, boot=boot_id(),
             )  # fmt: skip
             return await self._layers.install(directory, meta)
@@ -310,9 +314,10 @@ class LinuxBuildTrees:
             await self._run("subtract_tree", {**given, "directory": f"{directory}/diff"})
 
     async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
-        async with self._making(part, ()) as directory:
-            await self._run("link_tree", {"source": self.directories((layer,))[0], "target": f"{directory}/diff"})
-            with as_port_error("restore step"):
+        async with self._making(part, self.directories((layer,))) as directory, self._tasks:
+            fields = {"directory": f"{directory}/diff", "expects": "", "hashed": False, "below": None}
+            with as_port_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
+                await self._workers.run_next("unpack", fields, data=blob.fileno())
                 _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
@@ -342,6 +347,7 @@ class LinuxBuildTrees:
         blob = Descriptor(media_type=LAYER_TAR, digest=digest, size=found["size"])
         imported = ImportedLayer(diff_id=DiffID(digest), blob=blob)
         with as_port_error("store layer"):
+            _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % found["content"])
             _write_note(noted, msgspec.json.encode(imported))
         return imported
 
@@ -350,7 +356,7 @@ class LinuxBuildTrees:
 
     async def discard(self, part: Part) -> None:
         with as_port_error("discard step"):
-            self._places.discard(self._places.built(part))
+            discard_part(self._places, part)
 
     async def parts(self) -> tuple[Part, ...]:
         with as_port_error("list steps"):
@@ -404,11 +410,13 @@ class LinuxBuildTrees:
         if self._whole:
             words = "building images needs the storage driver overlay2: not supported with vfs"
             raise PortError("build", words, fault=Fault.NOT_IMPLEMENTED)
-        directories = tuple(self._paths(tree))
-        for part, path in zip(tree, directories, strict=True):
-            if not os.path.isdir(path):
-                raise PortError("build", f"layer {part} is not there any more", fault=Fault.NOT_FOUND)
-        return tuple(reversed(directories))
+        directories: dict[int, str] = {}  # by inode: a part and its layer count once, as the upper of them
+        for part, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
+            try:
+                directories.setdefault(os.stat(path).st_ino, path)
+            except OSError as error:
+                raise PortError("build", f"layer {part} is not there any more", fault=Fault.NOT_FOUND) from error
+        return tuple(directories.values())
 
     def _paths(self, tree: Tree) -> Iterator[str]:
         for part in tree:

@@ -9,7 +9,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from engine.drivers.linux.storage.worker import shifted
 from engine.drivers.linux.storage.xattrs import is_private
@@ -107,8 +107,14 @@ def _copy_one(source: int, target: int, name: str, found: os.stat_result, copy: 
         copy.links[found.st_dev, found.st_ino] = os.path.realpath(f"/proc/self/fd/{target}") + "/" + name
 
 
-def copy_content(source: int, target: int, name: str | bytes, new_name: str | bytes | None = None) -> None:
-    """Copy the content of a regular file to a new file in another directory."""
+def copy_content(
+    source: int,
+    target: int,
+    name: str | bytes,
+    new_name: str | bytes | None = None,
+    finish: Callable[[int, int], None] | None = None,
+) -> None:
+    """Copy the content of a regular file to a new file in another directory. finish: gets the fds of both."""
     reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=source)
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -116,6 +122,8 @@ def copy_content(source: int, target: int, name: str | bytes, new_name: str | by
         try:
             while _copy_some(reader, writer):
                 pass
+            if finish is not None:
+                finish(reader, writer)
         finally:
             os.close(writer)
     finally:
@@ -139,7 +147,7 @@ def _copy_attributes(source: str, target: str, found: os.stat_result, copy: Copy
     os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns), follow_symlinks=follow)
 
 
-def copy_xattrs(source: str, target: str, *, follow: bool) -> None:
+def copy_xattrs(source: str | int, target: str | int, *, follow: bool) -> None:
     """Copy all xattrs except those of the overlay and of the engine."""
     for name in os.listxattr(source, follow_symlinks=follow):
         if not is_private(name):

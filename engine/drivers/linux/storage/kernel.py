@@ -1,4 +1,4 @@
-"""System calls that the standard library lacks: openat2, mount, unshare, setns, syncfs.
+"""System calls that the standard library lacks: openat2, renameat2, mount, unshare, setns, syncfs.
 
 Standard library only, because workers import it. All functions raise OSError.
 """
@@ -53,6 +53,7 @@ _FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
 _OPENAT2_TRIES = 64
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -83,6 +84,11 @@ def openat2(dir_fd: int, path: bytes, flags: int, *, mode: int = 0, resolve: int
         if ctypes.get_errno() not in (errno.EAGAIN, errno.EINTR):
             break
     return _check(-1, os.fsdecode(path))
+
+
+def exchange(one: str, other: str) -> None:
+    """Swap two entries of one file system atomically."""
+    _check(_libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE), one)
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:

@@ -320,10 +320,11 @@ def _doubtful(places: Places) -> tuple[ChainID, ...]:
     doubtful: list[tuple[int, ChainID]] = []
     for name in _names(places.layers):
         layer = f"{places.layers}/{name}"
-        if os.path.exists(f"{layer}/{_DURABLE}"):
+        has_files = os.path.isdir(f"{layer}/diff")  # they may be a part's (lent_parts.py)
+        if has_files and os.path.exists(f"{layer}/{_DURABLE}"):
             continue
         meta = _read_meta(layer)
-        if meta is None or meta.boot != boot:
+        if meta is None or meta.boot != boot or not has_files:
             chain_id = ChainID(f"sha256:{name}")
             doubtful.append((_depth(places, meta), chain_id))
     return tuple(chain_id for _, chain_id in sorted(doubtful))

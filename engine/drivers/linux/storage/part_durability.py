@@ -10,6 +10,7 @@ import contextlib
 import os
 
 from engine.drivers.linux.storage.layers import boot_id
+from engine.drivers.linux.storage.lent_parts import discard_part
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 
 _BOOT, _SYNCED = "boot", "synced"
@@ -31,7 +32,7 @@ def recover_parts(places: Places) -> None:
             return
     for name in names_in(places.builds):
         if len(name) == 64 and not os.path.exists(f"{places.builds}/{name}/{_SYNCED}"):
-            places.discard(f"{places.builds}/{name}")
+            discard_part(places, name)
     with open(noted, "w") as file:
         file.write(boot)
 

@@ -92,6 +92,7 @@ class TreeWriter:
         self._hidden = frozenset(hidden)
         self._waiting = bytearray()
         self._links = Table(spills=spills)
+        self.content_bytes = 0
 
     def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:
         """Add `source` as `name`, and everything below it, sorted by name. Files that vanish meanwhile are omitted."""
@@ -167,6 +168,7 @@ class TreeWriter:
     def _content(self, fd: int, size: int) -> None:
         """Write exactly `size` bytes: a file that has become shorter is filled with zeros, a longer one is cut."""
         left = size
+        self.content_bytes += size
         if size <= _SMALL_FILE_BYTES:
             data = os.read(fd, size)
             self._waiting += data

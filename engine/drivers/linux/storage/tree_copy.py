@@ -1,9 +1,8 @@
 """COPY and ADD: copies files from one tree to another, as BuildKit does.
 
 Owns the rules: what replaces what, which attributes apply, which directories are created. All operations use directory
-descriptors below the two roots, and the last part of a path is never followed. If the source never changes, a file that
-keeps its attributes becomes a hard link. Such files are listed in `links`, and the owner of the target's upper
-directory creates them, because a link through a mounted overlay fails with EXDEV.
+descriptors below the two roots, and the last part of a path is never followed. Files are never shared with the source
+by hard links: programs would see that, and could change the source.
 
 Source: tonistiigi/fsutil copy/copy.go, buildkit solver/llbsolver/file.
 """
@@ -40,22 +39,19 @@ class Attributes:
         self.mode = mode
         self.time = time
 
-    @property
-    def unchanged(self) -> bool:
-        return self.owner is None and self.mode is None and self.time == AS_IT_IS
-
-    def apply(self, source: str, target: str, found: os.stat_result) -> None:
-        """Set the attributes of a copy. found: the source's stat. The last part of neither path is followed."""
-        os.chown(target, *(self.owner or (found.st_uid, found.st_gid)), follow_symlinks=False)
+    def apply(self, source: str | int, target: str | int, found: os.stat_result) -> None:
+        """Set the attributes of a copy. Both are fds, or paths whose last part is not followed."""
+        is_open = isinstance(target, int)
+        os.chown(target, *(self.owner or (found.st_uid, found.st_gid)), follow_symlinks=is_open)
         if not stat.S_ISLNK(found.st_mode):
             mode = stat.S_IMODE(found.st_mode)
             os.chmod(target, self.mode(mode, stat.S_ISDIR(found.st_mode)) if self.mode else mode)
-        copy_xattrs(source, target, follow=False)
+        copy_xattrs(source, target, follow=is_open)
         self.stamp(target, found)
 
-    def stamp(self, target: str, found: os.stat_result) -> None:
+    def stamp(self, target: str | int, found: os.stat_result) -> None:
         times = (found.st_atime_ns, found.st_mtime_ns) if self.time == AS_IT_IS else (self.time, self.time)
-        os.utime(target, ns=times, follow_symlinks=False)
+        os.utime(target, ns=times, follow_symlinks=isinstance(target, int))
 
     def begin(self, target: str, mode: int) -> None:
         """Set the attributes of a directory that has no source."""
@@ -69,8 +65,7 @@ class Copier:
     """Copies into one target.
 
     selected: chooses paths below the source. deep: whether selected paths can be below a directory that is not
-    selected. replace: remove what is in the way. links: collects the paths that are to be hard links, with their files
-    on the host; None to copy all files.
+    selected. replace: remove what is in the way.
     """
 
     def __init__(
@@ -81,15 +76,12 @@ class Copier:
         selected: Selection | None = None,
         deep: bool = False,
         replace: bool = False,
-        links: Table | None = None,
     ) -> None:
         self._target = target
         self._attributes = attributes
         self._selected = selected
         self._deep = deep
         self._replace = replace
-        self._links = Table() if links is None else links
-        self._linked = links is not None and attributes.unchanged
         self._copied = Table()
         """The copies of files with several names, by inode."""
 
@@ -117,8 +109,7 @@ class Copier:
         fd, into_fd = source.directory(above), self._target.directory(parent)
         try:
             self._make_room(into_fd, base, place)
-            if not self._link_later(_path_of(fd), name, place, found):
-                self._file(fd, name, into_fd, base, place, found)
+            self._file(fd, name, into_fd, base, place, found)
         finally:
             os.close(fd)
             os.close(into_fd)
@@ -154,7 +145,7 @@ class Copier:
             self._child(directory, name, joined(below, name))
         if directory.target < 0:
             return
-        here, there = f"/proc/self/fd/{directory.source}/.", f"/proc/self/fd/{directory.target}/."
+        here, there = directory.source, directory.target
         if directory.is_new or directory.above is not None:
             self._attributes.apply(here, there, directory.found)
         else:
@@ -176,8 +167,7 @@ class Copier:
             target = self._make(directory)
             if not directory.is_new:
                 self._make_room(target, name, place)
-            if not self._link_later(directory.path, name, place, found):
-                self._file(directory.source, name, target, name, place, found)
+            self._file(directory.source, name, target, name, place, found)
 
     def _make(self, directory: _Directory) -> int:
         """Create a directory after its parents. A directory that is not selected itself is created only when something
@@ -211,35 +201,24 @@ class Copier:
         os.mkdir(base, 0o700, dir_fd=parent)
         return True
 
-    def _link_later(self, directory: bytes, name: bytes, place: bytes, found: os.stat_result) -> bool:
-        """List a file as a hard link, if it can be one. directory: of the source, on the host."""
-        inode = inode_of(found)
-        if not (self._linked and directory and stat.S_ISREG(found.st_mode)) or self._copied.get(inode) is not None:
-            return False
-        self._copied[inode] = b""  # Linked only once: two names in one layer would be the same file.
-        self._links[place] = directory + b"/" + name
-        return True
-
     def _file(self, source: int, name: bytes, target: int, base: bytes, place: bytes, found: os.stat_result) -> None:
         """Copy anything except a directory. place: the path in the target."""
-        inode = inode_of(found)
-        there, first = _at(target, base), self._copied.get(inode) if found.st_nlink > 1 else None
-        if first:
-            self._target.link(first, target, base)
-            return
+        if found.st_nlink > 1:
+            if first := self._copied.get(inode_of(found)):
+                self._target.link(first, target, base)
+                return
+            self._copied[inode_of(found)] = place
         if stat.S_ISREG(found.st_mode):
-            copy_content(source, target, name, base)
-        elif stat.S_ISLNK(found.st_mode):
+            copy_content(source, target, name, base, lambda old, new: self._attributes.apply(old, new, found))
+            return
+        if stat.S_ISLNK(found.st_mode):
             os.symlink(os.readlink(name, dir_fd=source), base, dir_fd=target)
         else:
             os.mknod(base, found.st_mode, found.st_rdev, dir_fd=target)
-        self._attributes.apply(_at(source, name), there, found)
-        if found.st_nlink > 1:
-            self._copied[inode] = place
+        self._attributes.apply(_at(source, name), _at(target, base), found)
 
     def _make_room(self, target: int, base: bytes, place: bytes) -> None:
         """Make room for anything except a directory."""
-        self._links.pop(place)
         try:
             there = os.stat(base, dir_fd=target, follow_symlinks=False)
         except FileNotFoundError:
@@ -256,13 +235,12 @@ class _Directory:
     """A directory that is being copied. source, target: fds; target is -1 until it is created. above: None for the
     first one."""
 
-    __slots__ = ("above", "found", "is_new", "path", "place", "source", "target")
+    __slots__ = ("above", "found", "is_new", "place", "source", "target")
 
     def __init__(self, above: _Directory | None, place: bytes, source: int, found: os.stat_result) -> None:
         self.above = above
         self.place = place
         self.source = source
-        self.path = _path_of(source)
         self.found = found
         self.target = -1
         self.is_new = False
@@ -271,14 +249,6 @@ class _Directory:
         os.close(self.source)
         if self.target >= 0:
             os.close(self.target)
-
-
-def _path_of(directory: int) -> bytes:
-    """Return b"" for a directory that is too deep for a path."""
-    try:
-        return os.readlink(b"/proc/self/fd/%d" % directory)
-    except OSError:
-        return b""
 
 
 def _at(directory: int, name: bytes) -> str:

@@ -33,7 +33,6 @@ _TASKS = {
     "receive_files": "synchronizing.receive_files",
     "archive_tree": "building.archive_tree",
     "send_files": "synchronizing.send_files",
-    "link_tree": "building.link_tree",
     "list_entries": "inspecting.list_entries",
     "checksum_files": "inspecting.checksum_files",
     "newest_in_archive": "inspecting.newest_in_archive",

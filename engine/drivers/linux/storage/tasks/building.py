@@ -8,22 +8,17 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import errno
 import io
 import json
 import os
-import shutil
 import stat
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.overlay_view import is_whiteout
 from engine.drivers.linux.storage.rooted import Root, split, walk
 from engine.drivers.linux.storage.selecting import matches, new_mode, selection
-from engine.drivers.linux.storage.spilling import Table
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter, left_out
 from engine.drivers.linux.storage.tree_copy import AS_IT_IS, Attributes, Copier
@@ -34,8 +29,6 @@ from engine.drivers.linux.storage.worker import TaskError
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import Action, EditFields, NamedOwner
 
-Links = Table | None
-"""Paths in the target that are to be hard links, with their files on the host; None to copy files."""
 _USER_FILE_BYTES_MAX = 10 << 20
 _READ_BYTES_MAX = 64 << 20
 
@@ -45,18 +38,11 @@ def edit_tree(fields: EditFields) -> None:
     upper, work; sources: further trees, each a list of directories; actions, each with its `kind`, `source` (an index
     into sources, -1 for none) and the fields of engine/build/operations.py."""
     fields = with_stdin(fields)
-    actions = fields["actions"]
     with stage_of(fields["place"]) as stage:
         target = stage.writable(fields["lowers"], fields["upper"], fields["work"])
         sources = [stage.readable(lowers) for lowers in fields["sources"]]
-        # Links are created when the tree is complete. Of the later actions, only copies do not need to see these files.
-        links = Table()
-        for number, action in enumerate(actions):
-            linked = all(each["kind"] == "copy" for each in actions[number:]) and _is_plain(action, fields)
-            _PERFORMERS[action["kind"]](action, target, sources, links if linked else None)
-        for parent, _ in groupby(links.items(), _parent_of):
-            _copy_up(target, parent)
-    _make_links(fields["upper"], links)
+        for action in fields["actions"]:
+            _PERFORMERS[action["kind"]](action, target, sources)
 
 
 def digest_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
@@ -113,37 +99,6 @@ def archive_tree(fields: dict[str, Any]) -> None:
                 writer.entry(b"/proc/self/fd/%d/%s" % (fd, path), path, found)
         os.close(fd)
         writer.finish()
-
-
-def link_tree(fields: dict[str, Any]) -> int:
-    """Make the target the same tree as the source, with hard links instead of files. Returns the bytes of its files.
-    stdin: source, target (exists, empty)."""
-    fields = with_stdin(fields)
-    return _link_directory(fields["source"], fields["target"])
-
-
-def _link_directory(source: str, target: str) -> int:
-    size = 0
-    folders = Table()
-    origin, into = (os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) for path in (source, target))
-    for entry in os.scandir(origin):
-        if entry.is_dir(follow_symlinks=False):
-            folders[os.fsencode(entry.name)] = b""
-        else:
-            _link(f"{source}/{entry.name}", into, entry.name)
-            size += entry.stat().st_size if entry.is_file(follow_symlinks=False) else 0
-    os.close(origin)
-    os.close(into)
-    for name in (os.fsdecode(each) for each, _ in folders.items()):
-        os.mkdir(f"{target}/{name}", 0o700)
-        size += _link_directory(f"{source}/{name}", f"{target}/{name}")
-    found = os.stat(source)
-    os.chown(target, found.st_uid, found.st_gid)
-    os.chmod(target, stat.S_IMODE(found.st_mode))
-    for name in os.listxattr(source):  # including the overlay's, so that an opaque directory stays opaque
-        os.setxattr(target, name, os.getxattr(source, name))
-    os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
-    return size
 
 
 def _open_regular(root: Root, path: bytes) -> int | None:
@@ -228,74 +183,14 @@ def stage_of(place: str) -> Iterator[Stage]:
     stage.end()
 
 
-def _is_plain(action: Action, fields: EditFields) -> bool:
-    """Whether the source of a copy is a single directory on the same file system as the target's upper layer."""
-    if action["source"] < 0 or not fields["linked"]:
-        return False
-    source = fields["sources"][action["source"]]
-    return len(source) == 1 and os.stat(source[0]).st_dev == os.stat(fields["upper"]).st_dev
-
-
-# --- hard links ---
-
-
-def _parent_of(link: tuple[bytes, bytes]) -> bytes:
-    return split(link[0])[0]
-
-
-def _copy_up(target: Root, directory: bytes) -> None:
-    """Copy a directory to the upper layer by setting its times to their current values."""
-    with _keeping_times(target, directory):
-        pass
-
-
-@contextlib.contextmanager
-def _keeping_times(root: Root, directory: bytes) -> Iterator[int]:
-    fd = root.directory(directory)
-    try:
-        found = os.fstat(fd)
-        yield fd
-        os.utime(fd, ns=(found.st_atime_ns, found.st_mtime_ns))
-    finally:
-        os.close(fd)
-
-
-def _make_links(upper: str, links: Table) -> None:
-    """Create the links in the upper layer, which is no longer mounted. They replace whiteouts."""
-    root = Root(upper)
-    for parent, files in groupby(links.items(), _parent_of):
-        with _keeping_times(root, parent) as fd:
-            for place, origin in files:
-                source, name = os.fsdecode(origin), os.fsdecode(split(place)[1])
-                try:
-                    _link(source, fd, name)
-                except FileExistsError:
-                    if not is_whiteout(os.lstat(name, dir_fd=fd)):
-                        raise
-                    os.unlink(name, dir_fd=fd)
-                    _link(source, fd, name)
-    root.close()
-
-
-def _link(source: str, directory: int, name: str) -> None:
-    try:
-        os.link(source, name, dst_dir_fd=directory, follow_symlinks=False)
-    except OSError as error:
-        if error.errno != errno.EMLINK:
-            raise
-        target = f"/proc/self/fd/{directory}/{name}"
-        shutil.copyfile(source, target, follow_symlinks=False)
-        Attributes().apply(source, target, os.lstat(source))
-
-
 # --- actions ---
 
 
-def _copy(action: Action, target: Root, sources: list[Root], links: Links) -> None:
+def _copy(action: Action, target: Root, sources: list[Root]) -> None:
     source = sources[action["source"]]
     selected, deep = selection(action["include"], action["exclude"])
     attributes = Attributes(_owner(action, target, sources), new_mode(action), action["timestamp"])
-    copier = Copier(target, attributes, selected=selected, deep=deep, replace=action["always_replace"], links=links)
+    copier = Copier(target, attributes, selected=selected, deep=deep, replace=action["always_replace"])
     destination = os.fsencode(action["dest"])
     if not action["create_dest"] and target.stat(split(target.resolve(destination))[0]) is None:
         raise TaskError("system", f"failed to stat {action['dest']}: no such file or directory")
@@ -342,7 +237,7 @@ def _is_archive(source: Root, place: bytes) -> bool:
             return False
 
 
-def _make_directory(action: Action, target: Root, sources: list[Root], _links: Links) -> None:
+def _make_directory(action: Action, target: Root, sources: list[Root]) -> None:
     place, mode = target.resolve(os.fsencode(action["path"])), action["mode"] & 0o777
     there = target.stat(place)
     if there is not None and (stat.S_ISDIR(there.st_mode) or not action["parents"]):
@@ -353,7 +248,7 @@ def _make_directory(action: Action, target: Root, sources: list[Root], _links: L
     Copier(target, attributes).make_directories(place, mode)
 
 
-def _make_file(action: Action, target: Root, sources: list[Root], _links: Links) -> None:
+def _make_file(action: Action, target: Root, sources: list[Root]) -> None:
     place = target.resolve(os.fsencode(action["path"]))
     parent, base = split(place)
     there = target.stat(place)
@@ -369,7 +264,7 @@ def _make_file(action: Action, target: Root, sources: list[Root], _links: Links)
         os.close(fd)
 
 
-def _make_symlink(action: Action, target: Root, sources: list[Root], _links: Links) -> None:
+def _make_symlink(action: Action, target: Root, sources: list[Root]) -> None:
     parent, base = split(target.resolve(os.fsencode(action["new_path"])))
     fd = target.directory(parent)
     try:
@@ -387,7 +282,7 @@ def _dress(action: Action, path: str, target: Root, sources: list[Root]) -> None
         os.utime(path, ns=(time, time), follow_symlinks=False)
 
 
-def _remove(action: Action, target: Root, sources: list[Root], _links: Links) -> None:
+def _remove(action: Action, target: Root, sources: list[Root]) -> None:
     path = os.fsencode(action["path"])
     for one in matches(target, path, follow=False) if action["wildcard"] else [path]:
         place = target.resolve(one, last=False)

@@ -42,8 +42,8 @@ def changes(fields: DiffFields) -> list[tuple[str, int]]:
 
 
 def diff_archive(fields: DiffFields) -> dict[str, Any]:
-    """Write the changes as a layer and return {digest, size}. fields: as in `changes`, and destination. The file is
-    synced, because it becomes a blob by a rename."""
+    """Write the changes as a layer and return {digest, size, content: the bytes of its files}. fields: as in
+    `changes`, and destination. The file is synced, because it becomes a blob by a rename."""
     with open(fields["destination"], "xb+") as file:
         follower = _Follower(file.fileno())
         writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"), spills=True)
@@ -57,7 +57,7 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
         os.fchmod(file.fileno(), 0o644)
         os.fsync(file.fileno())
         digest = follower.digest()
-        return {"digest": f"sha256:{digest}", "size": os.fstat(file.fileno()).st_size}
+        return {"digest": f"sha256:{digest}", "size": os.fstat(file.fileno()).st_size, "content": writer.content_bytes}
 
 
 class _Follower:

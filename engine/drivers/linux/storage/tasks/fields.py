@@ -126,8 +126,7 @@ class Action(TypedDict, total=False):
 
 
 class EditFields(TypedDict):
-    """lowers: topmost first. sources: further trees, each a list of directories. linked: whether copies may be
-    hard links."""
+    """lowers: topmost first. sources: further trees, each a list of directories."""
 
     place: str
     lowers: list[str]
@@ -135,4 +134,3 @@ class EditFields(TypedDict):
     work: str
     sources: list[list[str]]
     actions: list[Action]
-    linked: bool
