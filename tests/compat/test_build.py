@@ -275,3 +275,8 @@ def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> No
 def test_squash_is_refused(engine: Engine) -> None:
     """BLD-22."""
     assert post(engine, {"Dockerfile": "FROM busybox"}, "squash=1")[0] == 400
+
+
+def test_isolation_of_windows_is_refused(engine: Engine) -> None:
+    status, answer = engine.request("POST", "/build?isolation=hyperv", b"")
+    assert status == 400 and b"unsupported isolation" in answer

@@ -110,6 +110,8 @@ def _refuse_what_is_missing(query: Query) -> None:
         raise Rejected(Reason.INVALID, "squash is only supported with experimental mode")
     if query.text("version") not in ("", "1", "2"):
         raise Rejected(Reason.INVALID, f'invalid version "{query.text("version")}"')
+    if query.text("isolation").lower() not in ("", "default"):
+        raise Rejected(Reason.INVALID, f'unsupported isolation: "{query.text("isolation")}"')
     if query.all("securityopt"):
         raise Rejected(Reason.INVALID, "security options are not supported on linux")
 
