@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.test_build import write
+from tests.support.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.images import add
 
@@ -270,3 +272,20 @@ def test_the_doctor_finds_the_engine_of_a_remapped_root(engine: Engine) -> None:
     ]  # fmt: skip
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "log and kernel agree\n"), done.stderr
+
+
+def test_the_steps_of_a_build_are_remapped_with_all_their_mounts(engine: Engine, tmp_path: Path) -> None:
+    """BLD-20: files have the same owners as without the mapping."""
+    install_buildx(engine)
+    write(tmp_path, {"d/f": "text", "Dockerfile": f"""FROM busybox AS first
+COPY --chown=7:8 d/f /copied
+RUN grep {BASE} /proc/self/uid_map && stat -c %u:%g /copied > /owners
+RUN --mount=type=secret,id=s,uid=3 cat /run/secrets/s && stat -c %u /run/secrets/s >> /owners
+RUN --mount=type=cache,target=/c,uid=4 touch /c/new && stat -c %u /c /c/new >> /owners
+RUN --mount=target=/b --mount=source=d/f,target=/f --mount=from=busybox,target=/i stat -c %u /b/d /f /i/bin >> /owners
+RUN --mount=source=d,target=/w,rw --mount=type=tmpfs,target=/t touch /w/f /t/new && stat -c %u /w/f >> /owners
+FROM first
+RUN --mount=from=first,target=/first stat -c %u /first/copied >> /owners
+"""})  # fmt: skip
+    engine.cli("build", "-t", "remapped", "--secret", "id=s,env=PATH", str(tmp_path))
+    assert engine.out("run", "--rm", "remapped", "cat", "/owners").split() == "7:8 3 4 0 0 0 0 0 7".split()

@@ -349,9 +349,9 @@ def _bound(mount: Mount, source: str) -> dict[str, Any]:
 
 
 def bind_mount(source: str, destination: str, *, readonly: bool) -> dict[str, object]:
-    """Return an entry of an OCI spec for a path of the host."""
+    """Return an entry of an OCI spec for a path of the host. A user namespace sees its owners as they are on disk."""
     options = ["bind", "rprivate", *(["ro"] if readonly else [])]
-    return {"destination": destination, "type": "bind", "source": source, "options": options}
+    return {"destination": destination, "type": "bind", "source": source, "options": options, "shifted": True}
 
 
 def _tree(trees: Sequence[Tree], index: int) -> Tree:

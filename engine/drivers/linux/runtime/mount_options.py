@@ -93,4 +93,5 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         "lowers": list(mount.get("lowers", ())),
         "upper": mount.get("upper", ""),
         "work": mount.get("work", ""),
+        "shifted": mount.get("shifted", False),
     }

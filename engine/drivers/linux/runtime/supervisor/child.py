@@ -293,7 +293,7 @@ def _build_tree(plan: ContainerPlan, mountpoint: bytes, owner: int = -1) -> None
     rootfs.mount_overlay(layers, mountpoint)
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for entry in plan["mounts"]:
-        rootfs.mount_one(root_fd, entry)
+        rootfs.mount_one(root_fd, entry, owner)
     if plan["devices"] is not None:
         rootfs.make_devices(root_fd, plan["devices"])
     # Created before the root becomes read-only

@@ -63,6 +63,7 @@ class MountPlan(TypedDict):
     lowers: list[str]
     upper: str
     work: str
+    shifted: NotRequired[bool]
     unified: NotRequired[bool]
     namespaced: NotRequired[bool]
     hierarchies: NotRequired[list[tuple[str, str, str]]]

@@ -195,11 +195,14 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o755, dir_fd=parent))
 
 
-def mount_one(root_fd: int, entry: MountPlan) -> None:
+def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1) -> None:
+    """user_namespace: maps the owners of an entry that is `shifted`, like those of the root."""
     destination = os.fsencode(entry["destination"])
     try:
         if entry["type"] == "bind":
-            _bind(root_fd, entry, destination)
+            is_shifted = user_namespace >= 0 and entry.get("shifted")
+            tree = _shifted_tree(root_fd, entry, user_namespace) if is_shifted else _tree(root_fd, entry)
+            _bind(root_fd, entry, destination, tree)
         elif entry["type"] == "cgroup":
             _cgroup(root_fd, entry, destination)
         else:
@@ -262,8 +265,7 @@ def _is_procfs(tree: int) -> bool:
     return k.filesystem_type(tree) == k.PROC_MAGIC and os.fstat(tree).st_ino == PROC_ROOT_INODE
 
 
-def _bind(root_fd: int, entry: MountPlan, destination: bytes) -> None:
-    tree = _tree(root_fd, entry)
+def _bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int) -> None:
     if entry["attributes"]:
         k.set_mount_attributes(tree, b"", entry["attributes"], recursive=entry["attributes_recursive"])
     directory = stat.S_ISDIR(os.fstat(tree).st_mode)
@@ -276,6 +278,26 @@ def _bind(root_fd: int, entry: MountPlan, destination: bytes) -> None:
         k.mount(None, through(tree), None, flag)
     os.close(target)
     os.close(tree)
+
+
+def _shifted_tree(root_fd: int, entry: MountPlan, user_namespace: int) -> int:
+    """Like `_tree`, with mapped owners. An overlay cannot be mapped itself, so the folder with its layers is."""
+    if len(entry["lowers"]) <= 1 and not entry["upper"]:
+        tree = _tree(root_fd, entry)
+        k.shift_owners(tree, user_namespace, recursive=False)
+        return tree
+    real = {path: os.path.realpath(path) for path in (*entry["lowers"], entry["upper"], entry["work"]) if path}
+    common = os.path.commonpath(list(real.values()))
+    base = k.open_tree(os.fsencode(common), recursive=False)
+    k.shift_owners(base, user_namespace, recursive=False)
+    k.move_mount(base, root_fd)  # for a moment: the layers of an overlay must be attached
+    moved = {"": ""} | {path: f"{through(base).decode()}/{os.path.relpath(real[path], common)}" for path in real}
+    lowers = [moved[path] for path in entry["lowers"]]
+    try:
+        return _tree(base, {**entry, "lowers": lowers, "upper": moved[entry["upper"]], "work": moved[entry["work"]]})
+    finally:
+        k.umount(through(base))
+        os.close(base)
 
 
 def _tree(root_fd: int, entry: MountPlan) -> int:
