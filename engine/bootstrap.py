@@ -23,6 +23,7 @@ from engine.aggregates.container.rules import check_cgroup_parent
 from engine.aggregates.decider import Rejected
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.id_map import IdMap
+from engine.aggregates.values.selinux import SecurityLabels
 from engine.api.http.listener import serve_api
 from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
@@ -344,10 +345,19 @@ def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -
         profile.rules,
         quotas=config.storage_driver == OVERLAY and volume_quotas,
         volume_quotas=volume_quotas,
+        selinux=_selinux_labels() if config.selinux_enabled else None,
         volume_drivers={driver.name: driver for driver in VOLUME_DRIVERS},
         log_drivers={driver.record.name: driver.record for driver in LOG_DRIVERS},
     )
     return replace(profile, rules=rules)
+
+
+def _selinux_labels() -> SecurityLabels | None:
+    from engine.drivers.linux.selinux import usual_labels
+
+    if (labels := usual_labels()) is None:
+        logger.warning("selinux-enabled has no effect, because SELinux is off on this host")
+    return labels
 
 
 def _registry_policy(config: DaemonConfig) -> RegistryPolicy:

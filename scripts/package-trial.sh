@@ -1,6 +1,6 @@
 #!/bin/bash
 # The life of a package in guests with Debian 13 and systemd: `make guest-package`. The first and the second share a data
-# root. The third has a running dockerd and an ordinary user.
+# root. The third has a running dockerd and an ordinary user. The fourth has SELinux.
 set -euo pipefail
 trial=$PWD/dist/trial
 answers() { curl -fsS --retry "$1" --retry-all-errors --retry-delay 2 -m 60 http://127.0.0.1:"${2:-8080}"/passwd >/dev/null; }
@@ -16,7 +16,13 @@ if [ $# = 0 ]; then
     cp -p $programs "$trial/lent/usr/bin"
     ldd $programs | awk '$2 == "=>" && /slirp|subid|glib/ {print $3}' | sort -u | xargs cp -t "$trial/lent/usr/lib"
     (cd "$trial" && apt-get -o APT::Sandbox::User=root download -qq dbus-user-session && dpkg -x dbus-user*.deb lent)
-    for part in ${PARTS-first second third}; do "$ENGINE_VM" run --timeout 3000 -- "$0" $part; done
+    scripts/install-packages.sh secilc
+    { printf '(category c%d)\n' {0..1023}; echo "(categoryorder (" c{0..1023} "))"; } >"$trial/categories.cil"
+    secilc -o "$trial/policy" -f /dev/null tests/support/selinux.cil "$trial/categories.cil"
+    for part in ${PARTS-first second third fourth}; do
+        boot=$([ $part != fourth ] || echo --cold=security=selinux)
+        "$ENGINE_VM" run --timeout 3000 $boot -- "$0" $part
+    done
     exit
 fi
 
@@ -30,8 +36,33 @@ web() { # the port, further options
     answers 30 "$1"
 }
 
+install -m 644 "$trial/busybox.tar" /tmp
+
+if [ "$1" = fourth ]; then
+    mountpoint -q /sys/fs/selinux || mount -t selinuxfs none /sys/fs/selinux
+    dd if="$trial/policy" of=/sys/fs/selinux/load bs=1M
+    echo 1 >/sys/fs/selinux/enforce
+    mkdir -p /etc/selinux/targeted/contexts /etc/ishmael /srv/{plain,own,all}
+    printf 'process = "u:r:container_t:s0"\nfile = "u:object_r:container_file_t:s0"\n' >/etc/selinux/targeted/contexts/lxc_contexts
+    cp .tools/usr/sbin/runc /usr/local/bin
+    echo '{"selinux-enabled": true, "runtimes": {"runc": {"path": "runc"}}}' >/etc/ishmael/daemon.json
+    dpkg -i "$trial"/ishmael_1*.deb
+    touch /srv/{plain,own,all}/f
+    web 8080 -t -v /srv/plain:/plain -v /srv/own:/own:Z -v /srv/all:/all:z -v data:/data
+    writes='for each in plain own all data etc dev/shm dev/mqueue; do (: >>/$each/f) 2>/dev/null && echo $each; done; true'
+    label=$(docker inspect -f '{{.ProcessLabel}}' web)
+    [ "$(docker exec web cat /proc/{1,self}/attr/current | tr -d '\0')" = "$label$label" ]
+    [ "$(docker exec web sh -c "$writes" | xargs)" = "own all data etc dev/shm dev/mqueue" ]
+    other() { docker run --rm -v /srv/plain:/plain -v /srv/own:/own -v /srv/all:/all "$@" busybox sh -c "$writes" | xargs; }
+    [ "$(other)" = "all etc dev/shm dev/mqueue" ]
+    [ "$(other --pid container:web)" = "own all etc dev/shm dev/mqueue" ]
+    [ "$(other --security-opt label=disable)" = "plain own all etc dev/shm dev/mqueue" ]
+    [ "$(other --runtime runc)" = "all etc dev/shm dev/mqueue" ]
+    echo "the package has passed with SELinux"
+    exit
+fi
+
 if [ "$1" = third ]; then
-    install -m 644 "$trial/busybox.tar" /tmp
     cp -an "$trial/lent/usr" /
     cp -L .tools/usr/bin/{dockerd,containerd,containerd-shim-runc-v2,runc} .tools/usr/sbin/docker-proxy /usr/local/bin
     systemd-run --unit containerd -p Type=notify -p TimeoutStartSec=900 containerd

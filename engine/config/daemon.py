@@ -149,6 +149,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     no_new_privileges: bool = False
     seccomp_profile: str = "builtin"
     userns_remap: str = ""
+    selinux_enabled: bool = False
     rootless: bool = False
     rootless_network: str = ""
     storage_driver: str = ""

@@ -190,6 +190,7 @@ OPTIONS: tuple[Option, ...] = (
     _have("init-path", Kind.TEXT, "the init's binary"),
     _have("no-new-privileges", Kind.BOOLEAN, "set no_new_privs by default"),
     _have("seccomp-profile", Kind.TEXT, "builtin, unconfined or a path"),
+    _have("selinux-enabled", Kind.BOOLEAN, "new containers get SELinux labels, if the host has SELinux"),
     _have("userns-remap", Kind.TEXT, "default or user[:group]: the containers' root is another user of the host"),
     _have("rootless", Kind.BOOLEAN, "run as an ordinary user, with that user's paths; see docs/design/rootless.md"),
     _have("rootless-network", Kind.TEXT, "slirp4netns or pasta; by default the first that is installed"),
@@ -281,7 +282,6 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no diagnostic server"),
     _refuse("nri-opts", Kind.OBJECT, {}, "there are no NRI plugins", also=({"enable": False}, {"enable": "false"})),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
-    _refuse("selinux-enabled", Kind.BOOLEAN, False, "containers get no SELinux labels"),
 )
 
 

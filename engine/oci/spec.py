@@ -23,6 +23,7 @@ from engine.aggregates.values.security import (
     readonly_paths,
     security_option,
 )
+from engine.aggregates.values.selinux import SecurityLabels
 from engine.aggregates.values.sysctls import dotted
 from engine.oci import resources, rootless, seccomp
 from engine.oci.resources import DeviceNode
@@ -98,6 +99,7 @@ class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
     devices: tuple[DeviceNode, ...]
     traits: HostTraits
     device_numbers: resources.DeviceNumbers = {}
+    selinux: SecurityLabels | None = None
 
 
 def build_spec(given: SpecInput) -> dict[str, Any]:
@@ -155,6 +157,8 @@ def process(given: SpecInput, capability_names: Sequence[str]) -> dict[str, obje
         document["oomScoreAdj"] = max(host.oom_score_adj, given.traits.oom_score_min)
     if given.traits.apparmor:
         document["apparmorProfile"] = apparmor_profile(host)
+    if given.selinux and given.selinux.process:
+        document["selinuxLabel"] = given.selinux.process
     return document
 
 
@@ -313,6 +317,8 @@ def linux(given: SpecInput, capability_names: Sequence[str]) -> dict[str, object
     propagation = rootfs_propagation(given.mounts)
     if propagation:
         document["rootfsPropagation"] = propagation
+    if given.selinux:
+        document["mountLabel"] = given.selinux.mount
     document["maskedPaths"] = list(masked_paths(host))
     document["readonlyPaths"] = list(readonly_paths(host))
     profile = seccomp_profile(host, given.traits)

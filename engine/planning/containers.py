@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.donors import Kind, donors
 from engine.aggregates.container.log_options import check_log_options, with_daemon_defaults
 from engine.aggregates.container.mount_rules import following_data_root, mount_points
 from engine.aggregates.container.rules import HOST_NETWORK_AND_LINKS, RuleFacts, check, check_namespaces
@@ -34,6 +35,7 @@ from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeNam
 from engine.aggregates.values.links import Link, parse_link
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.ports import port_requests
+from engine.aggregates.values.selinux import SecurityLabels, labels_of, unused_level
 from engine.aggregates.values.volume_drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
@@ -121,6 +123,7 @@ class NewContainers:
             host=host,
             networks=self._attachments(host, request.networking),
             mounts=mounts,
+            selinux=self._labels(host, container_id),
             links=self._links(host),
             platform=image.platform.os if image.platform is not None else "linux",
             runtime=runtime,
@@ -131,6 +134,13 @@ class NewContainers:
         """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
         check_namespaces(request.config, request.host)
         return check(config, self._with_defaults(request.host), self._facts)
+
+    def _labels(self, host: HostConfig, container_id: ContainerID) -> SecurityLabels | None:
+        if self._facts.selinux is None:
+            return None
+        used = {state.selinux.level for state in self._views.containers if state.selinux}
+        shared = [self._named(name).selinux for kind, name in donors(host).items() if kind is not Kind.NETWORK]
+        return labels_of(host, self._facts.selinux, unused_level(container_id, used), shared)
 
     def _with_defaults(self, host: HostConfig) -> HostConfig:
         daemon = self._daemon

@@ -83,7 +83,7 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
         (("--log-level", "loud"), "", "invalid logging level: loud"),
         (("--max-concurrent-downloads", "-1"), "", "invalid max concurrent downloads: -1"),
         (("--storage-driver", "btrfs"), "", "there are overlay2 and vfs"),
-        (("--selinux-enabled",), "", "the option selinux-enabled is not implemented by this engine"),
+        (("--cri-containerd",), "", "the option cri-containerd is not implemented by this engine"),
         (("--metrics-addr", "nowhere"), "", "a port is needed"),
         ((), '{"default-gateway": "router"}', "invalid default-gateway: router is not an ip address"),
         (("--default-gateway-v6", "10.0.0.1"), "", "10.0.0.1 is not an IPv6 address"),

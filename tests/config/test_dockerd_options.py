@@ -87,7 +87,7 @@ def test_what_changes_nothing_is_said_in_one_line_each() -> None:
     [
         ('{"features": {"time-namespaces": true}}', "the option feature is not implemented by this engine: time-"),
         ('{"authorization-rules": [{"allow": ["*"]}]}', "a rule needs users"),
-        ('{"selinux-enabled": true}', "the option selinux-enabled is not implemented"),
+        ('{"cri-containerd": true}', "the option cri-containerd is not implemented"),
         ('{"ip6tables": false}', "ip6tables=false is not implemented"),
         ('{"firewall-backend": "iptables"}', "the option firewall-backend is not implemented"),
         ('{"storage-opts": ["overlay2.size=10G"]}', "the option storage-opt is not implemented"),

@@ -17,6 +17,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
 from engine.aggregates.values.links import Link
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.selinux import SecurityLabels
 
 
 class ContainerCommand(Command, frozen=True, kw_only=True):
@@ -42,6 +43,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     mounts: tuple[MountPoint, ...]
     platform: str
     runtime: str
+    selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
     fills: bool = True
     """False when the container has no volumes that must be filled from the image."""

@@ -116,6 +116,7 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
             mounts=command.mounts,
             platform=command.platform,
             runtime=command.runtime,
+            selinux=command.selinux,
             links=command.links,
             fills=command.fills,
         ),

@@ -16,6 +16,7 @@ from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.links import Link
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.selinux import SecurityLabels
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):
@@ -31,6 +32,7 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     mounts: tuple[MountPoint, ...] = ()
     platform: str = "linux"
     runtime: str = "native"
+    selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
     fills: bool = True
     """Whether to fill the container's volumes from its image, as far as they have `copy_up`. Events without this field

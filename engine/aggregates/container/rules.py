@@ -19,6 +19,7 @@ from engine.aggregates.values import capabilities, console, volume_drivers
 from engine.aggregates.values.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
 from engine.aggregates.values.etc_files import parse_extra_host
 from engine.aggregates.values.security import FALSE, TRUE
+from engine.aggregates.values.selinux import SecurityLabels
 from engine.aggregates.values.signals import parse_signal
 from engine.aggregates.values.subnet import parse_mac_address
 from engine.aggregates.values.sysctls import dotted, sysctl_path
@@ -46,6 +47,8 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     runtimes: frozenset[str] = frozenset({"native"})
     cgroup_v2: bool = False
     remapped: bool = False
+    selinux: SecurityLabels | None = None
+    """The policy's labels for containers; None if they get none."""
     quotas: bool = False
     """Whether the size of a read-write layer can be limited."""
     volume_quotas: bool = False
@@ -247,8 +250,7 @@ def _check_security(host: HostConfig) -> None:
             case "systempaths" if value == "unconfined":
                 continue
             case "label" if value:
-                # Without SELinux, labels have no effect; dockerd also accepts them unless it runs with
-                # --selinux-enabled (SEC-05).
+                # values/selinux.py checks them. Without --selinux-enabled they have no effect, as in dockerd.
                 continue
             case _:
                 _invalid(f'invalid --security-opt {2 if separator else 1}: "{option}"')

@@ -17,6 +17,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
 from engine.aggregates.values.links import Link
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.selinux import SecurityLabels
 
 HEALTH_LOG_LENGTH = 5
 STOP_TIMEOUT_MAX_S = 1_000_000_000
@@ -69,6 +70,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     mounts: tuple[MountPoint, ...] = ()
     platform: str = "linux"
     runtime: str = "native"
+    selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
     """Legacy links to other containers."""
     fills: bool = False
@@ -252,6 +254,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         mounts=event.mounts,
         platform=event.platform,
         runtime=event.runtime,
+        selinux=event.selinux,
         links=event.links,
         fills=event.fills,
     )

@@ -74,6 +74,7 @@ def blueprint(context: ApiContext) -> Blueprint:
             volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.ports.plugins.active(VOLUME)})),
             network_drivers=tuple(sorted({*context.ports.networks.drivers, *context.ports.plugins.active(NETWORK)})),
             init_path=context.init_path,
+            selinux=context.facts.selinux is not None,
             damage=(*context.damage(), *invalid),
             devices=tuple(cdi.by_name(specifications)),
             swarm=swarm,

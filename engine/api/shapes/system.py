@@ -53,6 +53,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     log_drivers: tuple[str, ...] = ()
     volume_drivers: tuple[str, ...] = ()
     init_path: str = ""
+    selinux: bool = False
     devices: tuple[str, ...] = ()
     damage: tuple[str, ...] = ()
     swarm: Mapping[str, Any]
@@ -203,6 +204,8 @@ def security_options(facts: InfoFacts) -> list[str]:
         options.append("name=apparmor")
     if "seccomp" in facts.host.security:
         options.append(f"name=seccomp,profile={facts.config.seccomp_profile}")
+    if facts.selinux:
+        options.append("name=selinux")
     if facts.config.userns_remap:
         options.append("name=userns")
     if facts.config.rootless:

@@ -67,3 +67,8 @@ class HostPaths(Protocol):
         """Check that a bind's source exists. create: create a missing directory, as `-v` does. Raises
         PortError(INVALID) `bind source path does not exist: ...`."""
         ...
+
+    async def relabel(self, path: str, label: str) -> None:
+        """Give a tree an SELinux label, unless its top has it. Follows no link inside it, and skips file systems
+        without labels. Raises PortError, INVALID for a folder of the system."""
+        ...

@@ -19,6 +19,7 @@ from engine.aggregates.exec import ExecSpec
 from engine.aggregates.values.config import ContainerConfig, HostConfig
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.security import apparmor_profile
+from engine.aggregates.values.selinux import SecurityLabels
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.oci import cdi
 from engine.oci import spec as oci
@@ -49,6 +50,7 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
     shared: oci.Shared
     mounts: tuple[MountPoint, ...] = ()
     devices: tuple[DeviceNode, ...] = ()
+    selinux: SecurityLabels | None = None
 
 
 async def process_spec(context: ReactorContext, given: ProcessInput) -> dict[str, Any]:
@@ -65,6 +67,7 @@ async def process_spec(context: ReactorContext, given: ProcessInput) -> dict[str
         shared=given.shared,
         devices=given.devices,
         traits=traits,
+        selinux=given.selinux,
         device_numbers={path: await ports.devices.numbers(path) for path in limited_devices(given.host)},
     )
     if oci.uses_init(wanted) and not traits.init_path:
@@ -104,11 +107,33 @@ class Processes:
             shared=self._shared(state, sandboxing),
             mounts=mounts,
             devices=(*await self._nodes(state), *await self._named_nodes(edits)),
+            selinux=self._labels(state),
         )
+        if given.selinux:
+            await self._relabel(given, given.selinux)
         spec = await process_spec(self._context, given)
         for each in edits:
             cdi.apply(spec, each)
         return spec
+
+    def _labels(self, state: ContainerState) -> SecurityLabels | None:
+        """SELinux may have been turned off since the container was created."""
+        return state.selinux if self._context.host_profile.rules.selinux else None
+
+    async def _relabel(self, given: ProcessInput, labels: SecurityLabels) -> None:
+        """Label what the container gets as binds (VOL-15). Containers that share a network share the generated
+        files."""
+        wanted = dict.fromkeys(given.files.values(), labels.shared)
+        if not given.rootfs.lowers:  # vfs; an overlay gets its label from its mount
+            wanted[given.rootfs.upper] = labels.mount
+        for point in given.mounts:
+            modes = point.mode.split(",")
+            if "Z" in modes:
+                wanted[point.source] = labels.mount
+            elif "z" in modes or (point.type == "volume" and point.driver == "local"):
+                wanted[point.source] = labels.shared
+        for path, label in wanted.items():
+            await self._context.ports.host_paths.relabel(path, label)
 
     async def _device_edits(self, state: ContainerState) -> tuple[cdi.Edits, ...]:
         """Specifications are read at each start, because a boot or a new driver changes them."""
@@ -205,4 +230,6 @@ class Processes:
             process["oomScoreAdj"] = max(state.host.oom_score_adj, self._traits.oom_score_min)
         if self._traits.apparmor:
             process["apparmorProfile"] = apparmor_profile(state.host)
+        if (labels := self._labels(state)) and labels.process:
+            process["selinuxLabel"] = labels.process
         return process

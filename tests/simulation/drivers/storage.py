@@ -168,6 +168,9 @@ class SimulatedHostPaths(Part):
     async def ensure(self, path: str, *, create: bool) -> None:
         await self.perform("ensure path", lambda: None)
 
+    async def relabel(self, path: str, label: str) -> None:
+        await self.perform("relabel path", lambda: None)
+
 
 class NoRegistry:
     """A registry that cannot be reached."""

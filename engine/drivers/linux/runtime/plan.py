@@ -109,7 +109,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "loopback": bool(new & NAMESPACES["network"]),
         "cgroup": cgroup_plan.group_plan(facts, path, resources, made=scope is not None),
         "placeholder": 0,
-        "rootfs": rootfs_plan(launch.rootfs),
+        "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
         "propagation": PROPAGATION[propagation or "rslave"],
         "root_propagation": PROPAGATION[propagation] if propagation else 0,
         "mounts": mounts,
@@ -158,17 +158,18 @@ def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDriv
         "own_pid_namespace": any(e["type"] == "pid" and not e.get("path") for e in namespaces),
         "cgroup": {**group, "writes": [], "device_program": b""},
         "hidden_cgroup": facts.unified if facts.version == 1 else "",
-        "rootfs": rootfs_plan(launch.rootfs),
+        "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
         "stdio": stdio_plan(launch.stdio, launch.log, logs),
     }
 
 
-def rootfs_plan(rootfs: RootFilesystem) -> RootfsPlan:
+def rootfs_plan(rootfs: RootFilesystem, label: str) -> RootfsPlan:
     return {
         "lowers": list(rootfs.lowers),
         "upper": rootfs.upper,
         "work": rootfs.work,
         "volatile": rootfs.volatile,
+        "label": label,
     }
 
 
@@ -263,6 +264,7 @@ def process_plan(process: Mapping[str, Any], filter_: Filter) -> ProcessPlan:
         "ambient": _capability_mask(sets.get("ambient") or ()),
         "no_new_privileges": bool(process.get("noNewPrivileges")),
         "apparmor": process.get("apparmorProfile") or "",
+        "selinux": process.get("selinuxLabel") or "",
         "seccomp": filter_.program,
         "seccomp_flags": filter_.flags,
         "seccomp_early": filter_.early,

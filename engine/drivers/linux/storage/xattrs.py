@@ -1,4 +1,4 @@
-"""The extended attributes that belong to the overlay and to the engine. Standard library only, for workers.
+"""The extended attributes that belong to the overlay, the engine or the host. Standard library only, for workers.
 
 Only the host's root may use `trusted.`. In a user namespace, overlays are mounted with `userxattr` and use `user.`.
 """
@@ -13,7 +13,7 @@ REDIRECT_XATTR = _SPACE + b"overlay.redirect"
 DIGEST_XATTR = _SPACE + b"ishmael.sha256"
 """The SHA-256 of a file that a client sent, stored when it was received. It is used only for a part that was received
 as a whole, because a copy elsewhere may have changed."""
-_PRIVATE = (_SPACE + b"overlay.", _SPACE + b"ishmael.")
+_PRIVATE = (_SPACE + b"overlay.", _SPACE + b"ishmael.", b"security.selinux")
 
 
 def is_private(name: str | bytes) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import os
 
+import trio
+
 from engine.errors import Fault, PortError
 
 
@@ -28,6 +30,11 @@ class LinuxHostPaths:
             raise _not_made(path, errno.ENAMETOOLONG) from error
         except ValueError as error:  # a zero byte
             raise _not_made(path, errno.EINVAL) from error
+
+    async def relabel(self, path: str, label: str) -> None:
+        from engine.drivers.linux.selinux import relabel
+
+        await trio.to_thread.run_sync(relabel, path, label, abandon_on_cancel=True)
 
 
 def _not_made(path: str, number: int) -> PortError:

@@ -124,6 +124,7 @@ def _settle(plan: ContainerPlan, netns_fd: int, joins: list[tuple[int, int]], se
         k.setns(fd, flag)
     if netns_fd >= 0:
         k.setns(netns_fd, k.CLONE_NEWNET)
+    p.set_selinux_label(plan["process"])
     label = p.open_label(plan["process"])
     _join_cgroup(plan["cgroup"])
     if plan["cgroup_namespace"]:
@@ -262,6 +263,7 @@ def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
     the cgroup, the OOM score, the keyring and the AppArmor profile for the next exec."""
     _die_with_supervisor(settings)
     p.restore_signals(settings.ignored_signals)
+    p.set_selinux_label(plan["process"])
     p.confine(plan["process"], p.open_label(plan["process"]))
     _join_opened_cgroup(plan["cgroup"]["join"])
     if plan["oom_score_adj"] is not None:
@@ -293,7 +295,8 @@ def _build_tree(plan: ContainerPlan, mountpoint: bytes, owner: int = -1) -> None
     rootfs.mount_overlay(layers, mountpoint)
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for entry in plan["mounts"]:
-        rootfs.mount_one(root_fd, entry, owner)
+        is_borrowed = entry["type"] == "mqueue" and not plan["clone_flags"] & k.CLONE_NEWIPC
+        rootfs.mount_one(root_fd, entry, owner, "" if is_borrowed else layers.get("label", ""))
     if plan["devices"] is not None:
         rootfs.make_devices(root_fd, plan["devices"])
     # Created before the root becomes read-only

@@ -41,10 +41,13 @@ class OpenGroup(TypedDict):
 
 
 class RootfsPlan(TypedDict):
+    """label: SELinux's for all file systems of the container, or ""."""
+
     lowers: list[str]
     upper: str
     work: str
     volatile: bool
+    label: NotRequired[str]
 
 
 class MountPlan(TypedDict):
@@ -82,6 +85,7 @@ class UserNamespace(TypedDict):
 
 class Confinement(TypedDict):
     apparmor: str
+    selinux: NotRequired[str]
 
 
 class FilterPlan(TypedDict):

@@ -179,6 +179,18 @@ def _set_capabilities(process: ProcessPlan) -> None:
         k.prctl(k.PR_CAP_AMBIENT, k.PR_CAP_AMBIENT_RAISE, capability)
 
 
+def set_selinux_label(process: Confinement) -> None:
+    """Label the keyring and the next program, while /proc is still the host's."""
+    label = process.get("selinux", "")
+    for name in ("keycreate", "exec") if label else ():
+        try:
+            with open(f"/proc/self/attr/{name}", "wb", buffering=0) as file:
+                file.write(label.encode())
+        except OSError as error:
+            words = f"failed to set the SELinux label {label}: {(error.strerror or '').lower()}"
+            raise ExecError(words, 128, error.errno or 0) from error
+
+
 def open_label(process: Confinement) -> int:
     """Open the file to which the AppArmor profile of the next exec is written, while /proc is still the host's. Returns
     -1 for no profile."""

@@ -81,8 +81,14 @@ def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
 
 def overlay_text(lowers: list[bytes], layer: RootfsPlan) -> bytes:
     """Return the options of an overlay for mount(2)."""
-    rest = (key + b"=" + _escaped(value) if value else key for key, value in _upper_options(layer))
+    rest = (_option(key, value) for key, value in _upper_options(layer))
     return b",".join((b"lowerdir=" + b":".join(map(_escaped, lowers)), *rest))
+
+
+def _option(key: bytes, value: bytes) -> bytes:
+    if key == b"context":  # SELinux reads this one, and knows quotes but no escapes
+        return b'context="%b"' % value
+    return key + b"=" + _escaped(value) if value else key
 
 
 def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
@@ -92,6 +98,8 @@ def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
     options += [(b"userxattr", b"")] if k.UNPRIVILEGED else [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
     if layer.get("volatile"):
         options.append((b"volatile", b""))
+    if label := layer.get("label"):
+        options.append((b"context", label.encode()))
     return options
 
 
@@ -195,8 +203,9 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o755, dir_fd=parent))
 
 
-def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1) -> None:
-    """user_namespace: maps the owners of an entry that is `shifted`, like those of the root."""
+def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: str = "") -> None:
+    """user_namespace: maps the owners of an entry that is `shifted`, like those of the root. label: SELinux's for new
+    file systems."""
     destination = os.fsencode(entry["destination"])
     try:
         if entry["type"] == "bind":
@@ -206,7 +215,7 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1) -> None:
         elif entry["type"] == "cgroup":
             _cgroup(root_fd, entry, destination)
         else:
-            _filesystem(root_fd, entry, destination)
+            _filesystem(root_fd, entry, destination, label.encode())
     except OSError as error:
         words = f'error mounting "{entry["source"]}" to rootfs at "{entry["destination"]}": '
         if not isinstance(error, MountError):
@@ -214,16 +223,22 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1) -> None:
         raise MountError(error.errno, words + (error.strerror or "").lower()) from error
 
 
-def _filesystem(root_fd: int, entry: MountPlan, destination: bytes) -> None:
+def _filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes) -> None:
     if entry["type"] in ("proc", "sysfs"):
         _refuse_links(root_fd, destination, entry["type"])
     flags, data = entry["flags"], os.fsencode(entry["data"])
     if entry["type"] == "tmpfs":
         data = b",".join(filter(None, (_mode_of(root_fd, destination), data)))
+    if label and entry["type"] in ("tmpfs", "devpts"):
+        data = b",".join(filter(None, (data, _option(b"context", label))))
     target = open_destination(root_fd, destination, directory=True)
     _refuse_proc(root_fd, target, -1 if entry["type"] == "proc" else None)
     k.mount(os.fsencode(entry["source"]), through(target), entry["type"].encode(), flags, data)
     os.close(target)
+    if label and entry["type"] == "mqueue":  # it exists with the IPC namespace, so it takes no options
+        top = k.open_in_root(root_fd, destination, os.O_PATH)
+        os.setxattr(through(top), "security.selinux", label)
+        os.close(top)
     _finish(root_fd, entry, destination)
 
 

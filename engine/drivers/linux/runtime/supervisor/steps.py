@@ -57,6 +57,8 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     their descriptors. Raises UnsupportedError."""
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
+    if plan["rootfs"].get("label"):
+        raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, *(call("setns", Register(at), flag) for at, flag in enumerate(namespaces, FIRST_NAMESPACE))]
     steps.append(_open_label(plan["process"]))
     steps += (s.open_file(path, os.O_WRONLY) + _JOIN_FILE for path in plan["cgroup"]["join"])
@@ -82,6 +84,8 @@ def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
     its socket before it touches the container's files. Raises UnsupportedError."""
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
+    if plan["process"].get("selinux"):
+        raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, _open_label(plan["process"]), _confine(plan["process"])]
     steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["namespaces"], plan["keyring"]))
     if plan["stdio"]["tty"]:

@@ -1,0 +1,76 @@
+"""Labels of containers and of files. `make guest-package` tries them on a kernel that enforces them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from engine.aggregates.decider import Rejected
+from engine.aggregates.values.config import HostConfig
+from engine.aggregates.values.selinux import SecurityLabels, labels_of, unused_level
+from engine.config.daemon import ConfigError
+from engine.drivers.linux.selinux import XATTR, relabel, usual_labels
+from engine.errors import PortError
+
+USUAL = SecurityLabels(process="u:r:t:s0", mount="u:o:f:s0")
+
+
+@pytest.mark.parametrize(
+    ("host", "process", "mount"),
+    [
+        (HostConfig(), "u:r:t:s0:c1,c2", "u:o:f:s0:c1,c2"),
+        (HostConfig(privileged=True), "", "u:o:f:s0:c1,c2"),
+        (HostConfig(pid_mode="host"), "", "u:o:f:s0:c1,c2"),
+        (HostConfig(security_opt=("label:disable",)), "", "u:o:f:s0:c1,c2"),
+        (HostConfig(security_opt=("label=type:x", "label=level:s0:c7")), "u:r:x:s0:c7", "u:o:f:s0:c7"),
+        (HostConfig(security_opt=("label=user:v", "label=filetype:g")), "v:r:t:s0:c1,c2", "v:o:g:s0:c1,c2"),
+    ],
+)
+def test_options_change_the_labels(host: HostConfig, process: str, mount: str) -> None:
+    """SEC-05: the policy's labels, with a level of the container's own."""
+    assert labels_of(host, USUAL, "s0:c1,c2", ()) == SecurityLabels(process=process, mount=mount)
+
+
+@pytest.mark.parametrize("option", ["type", "colour:red", "type:a:b", 'level:s0",upperdir=/etc', "level:s0\n"])
+def test_a_bad_option_is_refused(option: str) -> None:
+    with pytest.raises(Rejected, match="bad label option"):
+        labels_of(HostConfig(security_opt=(f"label={option}",)), USUAL, "s0", ())
+
+
+def test_only_containers_that_share_processes_share_a_level() -> None:
+    assert unused_level("0" * 64, {"s0:c0,c1"}) == "s0:c0,c2"
+    assert labels_of(HostConfig(), USUAL, "s0:c1,c2", [USUAL]) == USUAL
+    with pytest.raises(Rejected, match="aren't the same"):
+        labels_of(HostConfig(), USUAL, "s0:c1,c2", [USUAL, None])
+
+
+def test_the_labels_come_from_the_loaded_policy(tmp_path: Path) -> None:
+    assert usual_labels(tmp_path) is None
+    for folder in ("sys/fs/selinux/class/process", "etc/selinux/own/contexts"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "etc/selinux/own/contexts/lxc_contexts").write_text('process = "u:r:t:s0"\nfile = "u:o:f:s0"\n')
+    with pytest.raises(ConfigError, match="targeted"):
+        usual_labels(tmp_path)
+    (tmp_path / "etc/selinux/config").write_text("SELINUXTYPE=own\n# SELINUXTYPE=mls\n")
+    assert usual_labels(tmp_path) == USUAL
+
+
+@pytest.mark.root
+def test_a_tree_is_labelled_but_not_where_its_links_lead(tmp_path: Path) -> None:
+    """VOL-15: `z` and `Z`."""
+    label = "system_u:object_r:container_file_t:s0"
+    for folder in ("tree/inner", "outside"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "tree/link").symlink_to(tmp_path / "outside")
+    try:
+        os.setxattr(tmp_path / "outside", XATTR, f"{label}:c1\0".encode())
+    except OSError:
+        pytest.skip("this file system has no labels")
+    relabel(str(tmp_path / "tree"), label)
+    found = [os.getxattr(tmp_path / name, XATTR).decode() for name in ("tree", "tree/inner", "outside")]
+    assert found == [f"{label}\0", f"{label}\0", f"{label}:c1\0"]
+    (tmp_path / "home").symlink_to("/home/no-such-user")
+    with pytest.raises(PortError, match="not allowed"):
+        relabel(str(tmp_path / "home"), label)
