@@ -63,6 +63,7 @@ from engine.drivers.linux.volume.table import VOLUME_DRIVERS
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import HostFacts
+from engine.drivers.ports.runtime import Checkpoints
 from engine.drivers.registry.lazy import LateRegistry
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
@@ -300,11 +301,18 @@ def _drivers(
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, id_map)),
+        checkpoints=_checkpoints(runtime) if config.experimental else None,
         begin=begin,
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),
     )
+
+
+def _checkpoints(runtime: LinuxRuntime) -> Checkpoints:
+    from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
+
+    return LinuxCheckpoints(runtime)
 
 
 def _swarm_drivers(config: DaemonConfig, networking: LinuxNetworking, id_map: IdMap | None) -> SwarmDrivers:

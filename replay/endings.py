@@ -102,6 +102,8 @@ def _as_asked(run: Run, exited: c.ContainerExited, asked: Recorded, news: HostNe
         case c.ContainerStopRequested() as stop:
             text = f"{who} {'restarted' if stop.restart else 'stopped'} {name} {when}."
             text += _killed_late(run, stop, exited) or _last_code(exited, stop.signal)
+        case c.ContainerCheckpointRequested(checkpoint=saved):
+            text = f"{who} stopped {name} {when} for the checkpoint {saved.name}."
         case c.ContainerKillRequested(ends=True):
             text = f"{who} killed {name} {when} (exit code {exit_words(exited.exit_code)})."
         case c.ContainerKillRequested() as kill:

@@ -146,6 +146,10 @@ def asked_to_end(run: Run) -> Recorded | None:
                 found = recorded
             case c.ContainerRemoveRequested(auto=False):
                 found = recorded
+            case c.ContainerCheckpointRequested(exits=True):
+                found = found or recorded
+            case c.ContainerCheckpointFailed() if found and isinstance(found.event, c.ContainerCheckpointRequested):
+                found = None
             case c.ContainerKillRequested() as event if is_person(recorded.cause.actor):
                 if event.ends or _ended_by(event, recorded, exited):
                     found = recorded

@@ -96,6 +96,8 @@ def _of_container(event: Event) -> str:
             return f"exited with {exit_words(event.exit_code)}{how}"
         case c.ContainerOutOfMemory():
             return "out of memory: the kernel killed a process in it"
+        case c.ContainerCheckpointed():
+            return f"saved as checkpoint {event.checkpoint.name}"
         case c.ContainerUpdateRequested():
             return f"asked to update: {_settings(event)}"
         case c.ContainerUpdated():

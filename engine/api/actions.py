@@ -21,6 +21,8 @@ _IRREGULAR = {
     "POST commit": "container.commit",
     "GET containers/archive": "container.copy-from",
     "PUT containers/archive": "container.copy-to",
+    "POST containers/checkpoints": "container.checkpoint",
+    "DELETE containers/checkpoints": "container.checkpoint",
     "POST images/create": "image.pull",
     "GET images/get": "image.save",
     "POST build": "build.run",

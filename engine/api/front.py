@@ -10,9 +10,9 @@ from engine.api.http import versions
 from engine.api.http.app import EngineApp, Middleware
 from engine.api.past import Past
 from engine.api.routes import (
-    absent,
     attach,
     build,
+    checkpoints,
     commit,
     container_files,
     container_logs,
@@ -43,7 +43,7 @@ from engine.config.daemon import DaemonConfig
 OBJECTS = (
     system, events, containers, container_views, container_update, container_streams, attach, container_logs,
     container_files, execs, commit, images, image_transfers, networks, registry, volumes, disk_usage, build, grpc,
-    diagnosis, plugins, drift, swarm, nodes, secrets, services,
+    diagnosis, plugins, drift, swarm, nodes, secrets, services, checkpoints,
 )  # fmt: skip
 """Each module has a `blueprint(context)`."""
 READS = (container_views, images, image_transfers, networks, volumes)
@@ -56,7 +56,6 @@ def create_app(context: ApiContext) -> EngineApp:
     app.any_host_name = context.config.tls is not None
     for module in OBJECTS:
         app.register_blueprint(module.blueprint(context))
-    app.register_blueprint(absent.blueprint())
     app.past = Past(context, _reading_app).answer
     return app
 

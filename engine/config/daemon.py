@@ -99,6 +99,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     exec_root: str = "/var/run/ishmael"
     pidfile: str = "/var/run/ishmael.pid"
     group: str = "docker"
+    experimental: bool = False
     debug: bool = False
     log_level: str = "info"
     log_format: str = "text"

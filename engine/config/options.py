@@ -249,7 +249,7 @@ OPTIONS: tuple[Option, ...] = (
     _accept("containerd-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-plugins-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("deprecated-key-path", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
-    _accept("experimental", Kind.BOOLEAN, "no feature of this engine depends on it"),
+    _have("experimental", Kind.BOOLEAN, "allow checkpoints of containers"),
     _have(
         "feature",
         Kind.FEATURES,

@@ -317,6 +317,7 @@ _PLUGIN_ACTIONS: Mapping[type[Event], str] = {
     plugin.PluginRemoved: "remove",
 }
 _PLAIN_ACTIONS: Mapping[type[Event], str] = {
+    container.ContainerCheckpointed: "checkpoint",
     container.ContainerPaused: "pause",
     container.ContainerUnpaused: "unpause",
     container.ContainerUpdated: "update",

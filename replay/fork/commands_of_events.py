@@ -115,7 +115,7 @@ def _of_container(recorded: Recorded, state: ContainerState, host: Host, record:
                 host, state, c.RestartContainer(container_id=of, at=event.at, signal=signal, deadline=deadline)
             )
         case e.ContainerStartRequested() as event:
-            return host.start(state, c.StartContainer(container_id=of, at=event.at))
+            return host.start(state, c.StartContainer(container_id=of, at=event.at, checkpoint=event.checkpoint))
         case e.ContainerStopRequested() as event:
             stop = c.StopContainer(
                 container_id=of, at=event.at, signal=event.signal, deadline=event.deadline, shutdown=event.shutdown
@@ -160,6 +160,22 @@ def _of_container(recorded: Recorded, state: ContainerState, host: Host, record:
                     failing_streak=event.failing_streak, last=event.last,
                 ),
             )  # fmt: skip
+        case _:
+            return _of_checkpoint(recorded, state)
+
+
+def _of_checkpoint(recorded: Recorded, state: ContainerState) -> tuple[Command, ...]:
+    """The model of the host has no CRIU, so the outcomes are the recorded ones."""
+    of, pending = state.container_id, state.checkpointing
+    match recorded.event:
+        case e.ContainerCheckpointRequested(checkpoint=checkpoint, exits=exits):
+            return (c.CheckpointContainer(container_id=of, checkpoint=checkpoint, exits=exits),)
+        case e.ContainerCheckpointed(checkpoint=checkpoint):
+            return (c.ReportCheckpointed(container_id=of, checkpoint=checkpoint),)
+        case e.ContainerCheckpointFailed(error=error) if pending:
+            return (c.ReportCheckpointed(container_id=of, checkpoint=pending.checkpoint, error=error),)
+        case e.ContainerCheckpointRemoved(checkpoint=checkpoint):
+            return (c.ReportCheckpointRemoved(container_id=of, checkpoint=checkpoint),)
         case _:
             return ()
 

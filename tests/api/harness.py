@@ -19,7 +19,7 @@ from engine.aggregates.values.network_drivers import DOCKERS
 from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.listener import serve_api
-from engine.api.routes import absent, events, system
+from engine.api.routes import checkpoints, events, system
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
 from engine.drivers.linux.devices import LinuxHostDevices
@@ -111,7 +111,7 @@ async def in_thread(work: Callable[[], Any]) -> Any:
 def small_app(given: ApiContext) -> EngineApp:
     """Return an application for a context with few components."""
     app = EngineApp()
-    for blueprint in (system.blueprint(given), events.blueprint(given), absent.blueprint()):
+    for blueprint in (system.blueprint(given), events.blueprint(given), checkpoints.blueprint(given)):
         app.register_blueprint(blueprint)
     return app
 

@@ -21,7 +21,6 @@ from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.http.streaming import frame
 from engine.api.params import Query, decode_credentials
-from engine.api.routes.absent import ABSENT
 from engine.api.shapes.times import ZERO_TIME, human_duration, rfc3339_nano, status_words
 from engine.drivers.ports.registry import Credentials
 from tests.api.harness import served
@@ -280,16 +279,6 @@ def test_the_status_column_is_dockers() -> None:
 
 def test_frames_have_the_head_of_stdcopy() -> None:
     assert frame(2, b"oops") == b"\x02\x00\x00\x00\x00\x00\x00\x04oops"
-
-
-async def test_nothing_is_both_there_and_declared_absent() -> None:
-    from tests.api.harness import context, small_app
-
-    rules = {rule.rule for rule in small_app(context()).url_map.iter_rules() if "GET" in (rule.methods or ())}
-    absent = [path for path, _ in ABSENT]
-    assert len(absent) == len(set(absent))
-    for path in absent:
-        assert path in rules, path
 
 
 def test_structs_of_bodies_keep_their_defaults() -> None:

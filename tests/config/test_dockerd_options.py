@@ -74,10 +74,10 @@ def test_configurations_that_people_have_are_taken(flags: tuple[str, ...], text:
 
 def test_what_changes_nothing_is_said_in_one_line_each() -> None:
     """The engine must not ignore a setting silently."""
-    said = notes("--containerd=/x", "--mtu=1400", text='{"experimental": true, "iptables": true}')
+    said = notes("--containerd=/x", "--mtu=1400", text='{"raw-logs": true, "iptables": true}')
     assert said == [
         "the option containerd changes nothing: containers run without containerd",
-        "the option experimental changes nothing: no feature of this engine depends on it",
+        "the option raw-logs changes nothing: the engine's log always has full timestamps and no colours",
     ]
     assert notes() == []
 

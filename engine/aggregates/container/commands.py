@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from engine.aggregates.decider import Command
+from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.health import HealthResult, HealthStatus
@@ -61,6 +62,8 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
 
     at: int
     networks: tuple[NetworkAttachment, ...] | None = None
+    checkpoint: str = ""
+    """The name of the checkpoint from which the processes are restored, or ""."""
 
 
 class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
@@ -190,6 +193,24 @@ class ReportCommitFailed(ContainerCommand, frozen=True, kw_only=True):
     at: int
     commit_id: str
     error: str
+
+
+class CheckpointContainer(ContainerCommand, frozen=True, kw_only=True):
+    """Save the processes. exits: they end when they are saved."""
+
+    checkpoint: Checkpoint
+    exits: bool
+
+
+class ReportCheckpointed(ContainerCommand, frozen=True, kw_only=True):
+    """error: why the processes were not saved, or ""."""
+
+    checkpoint: Checkpoint
+    error: str = ""
+
+
+class ReportCheckpointRemoved(ContainerCommand, frozen=True, kw_only=True):
+    checkpoint: Checkpoint
 
 
 class NoteContainer(ContainerCommand, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
+from engine.aggregates.container.checkpoints import CheckpointCommand, decide_checkpoint
 from engine.aggregates.container.lifecycle import ALIVE, STARTABLE, Status
 from engine.aggregates.container.reports import Events, ReportCommand, report, thawed
 from engine.aggregates.container.resource_rules import update_conflict
@@ -45,7 +46,7 @@ UserCommand = (
     | c.DisconnectContainer
     | c.RemoveContainer
 )
-ContainerCommand = UserCommand | ReportCommand
+ContainerCommand = UserCommand | ReportCommand | CheckpointCommand
 
 
 def decide(state: ContainerState, command: ContainerCommand) -> Events:
@@ -53,7 +54,7 @@ def decide(state: ContainerState, command: ContainerCommand) -> Events:
     if state.status is Status.ABSENT and not isinstance(command, c.CreateContainer):
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
     if state.status is Status.REMOVED:
-        if isinstance(command, ReportCommand | c.NoteContainer):
+        if isinstance(command, ReportCommand | c.NoteContainer | c.ReportCheckpointed):
             return ()
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
     match command:
@@ -73,6 +74,8 @@ def decide(state: ContainerState, command: ContainerCommand) -> Events:
             return _unpause(state, command)
         case c.CommitContainer():
             return _commit(state, command)
+        case c.CheckpointContainer() | c.ReportCheckpointed() | c.ReportCheckpointRemoved():
+            return decide_checkpoint(state, command)
         case c.NoteContainer():
             if command.action == "resize" and command.attributes == state.terminal:
                 return ()
@@ -132,7 +135,11 @@ def _start(state: ContainerState, command: c.StartContainer) -> Events:
         case Status.RUNNING | Status.STARTING | Status.STARTING_AGAIN:
             raise Rejected(Reason.NOT_MODIFIED, "")
     assert state.status in STARTABLE
-    return (e.ContainerStartRequested(run=state.run + 1, at=command.at, networks=command.networks),)
+    return (
+        e.ContainerStartRequested(
+            run=state.run + 1, at=command.at, networks=command.networks, checkpoint=command.checkpoint
+        ),
+    )
 
 
 def _stop(state: ContainerState, command: c.StopContainer) -> Events:
@@ -182,6 +189,8 @@ def _stop_signal(state: ContainerState) -> int:
 
 def _pause(state: ContainerState, command: c.PauseContainer) -> Events:
     match state.status:
+        case Status.RUNNING if state.checkpointing:  # CRIU uses the freezer too
+            _conflict(f"a checkpoint of container {state.name} is in progress")
         case Status.RUNNING:
             return (e.ContainerPauseRequested(at=command.at),)
         case Status.PAUSED | Status.PAUSING | Status.UNPAUSING:
@@ -205,7 +214,7 @@ def _commit(state: ContainerState, command: c.CommitContainer) -> Events:
             _conflict(f"You cannot commit container {state.container_id} which is being removed")
         case Status.STARTING | Status.STARTING_AGAIN:
             _conflict(f"You cannot commit container {state.container_id} which is being started")
-    pauses = command.pause and state.status is Status.RUNNING
+    pauses = command.pause and state.status is Status.RUNNING and not state.checkpointing
     request = e.ContainerCommitRequested(
         at=command.at, commit_id=command.commit_id, reference=command.reference, pauses=pauses
     )
@@ -342,7 +351,7 @@ def restarts_at_boot(state: ContainerState) -> bool:
     if policy.name == "always":
         return state.has_been_started
     if policy.name == "unless-stopped":
-        return state.has_been_started and not state.manually_stopped
+        return state.has_been_started and not state.stays_stopped
     if policy.name == "on-failure":
         left = policy.maximum_retry_count == 0 or state.restart_count < policy.maximum_retry_count
         return state.has_been_started and state.exit_code != 0 and left

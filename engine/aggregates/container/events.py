@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from engine.aggregates.decider import Event, Retention
+from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.health import HealthResult, HealthStatus
@@ -62,6 +63,8 @@ class ContainerStartRequested(Event, frozen=True, kw_only=True):
     """The client asked to restart a container that was not running."""
     networks: tuple[NetworkAttachment, ...] | None = None
     """The container's networks, if some of them were known only by name until now."""
+    checkpoint: str = ""
+    """The name of the checkpoint from which the processes are restored, or ""."""
 
 
 class ContainerStarted(Event, frozen=True, kw_only=True):
@@ -215,6 +218,30 @@ class ContainerCommitFailed(Event, frozen=True, kw_only=True):
     error: str
 
 
+class ContainerCheckpointRequested(Event, frozen=True, kw_only=True):
+    """exits: the processes end when they are saved, and the restart policy does not apply."""
+
+    NAME: ClassVar[str] = "container.checkpoint_requested"
+    run: int
+    checkpoint: Checkpoint
+    exits: bool = False
+
+
+class ContainerCheckpointed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "container.checkpointed"
+    checkpoint: Checkpoint
+
+
+class ContainerCheckpointFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "container.checkpoint_failed"
+    error: str
+
+
+class ContainerCheckpointRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "container.checkpoint_removed"
+    checkpoint: Checkpoint
+
+
 class ContainerNoted(Event, frozen=True, kw_only=True):
     """An action that changes no state but appears in `/events`, in Docker's words: attach, detach, top, export, ..."""
 
@@ -332,6 +359,10 @@ ContainerEvent = (
     | ContainerCommitRequested
     | ContainerCommitted
     | ContainerCommitFailed
+    | ContainerCheckpointRequested
+    | ContainerCheckpointed
+    | ContainerCheckpointFailed
+    | ContainerCheckpointRemoved
     | ContainerNoted
     | ContainerRenamed
     | ContainerUnlinked

@@ -203,7 +203,7 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
             now = e.ContainerRestartScheduled(due_at=at, delay_ms=0, restart_count=0)
             return (exited, stopped, now)
         return (exited, stopped, *_auto_remove(state, at))
-    if not wants_restart(state.host.restart_policy, command.exit_code, state.restart_count, state.manually_stopped):
+    if not wants_restart(state.host.restart_policy, command.exit_code, state.restart_count, state.stays_stopped):
         return (exited, *_auto_remove(state, at))
     ran_for_ns = at - state.started_at if command.ran_for_ns is None else command.ran_for_ns
     delay_ms = next_delay_ms(state.restart_delay_ms, ran_for_ns)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import ALIVE, Status, next_status
+from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.health import Health, HealthStatus
@@ -123,6 +124,17 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """Ids of commits without an outcome."""
     frozen_by_commit: bool = False
     """A commit paused the container; it is unpaused when the last commit has its outcome."""
+    checkpoints: tuple[Checkpoint, ...] = ()
+    checkpointing: e.ContainerCheckpointRequested | None = None
+    checkpoint_error: str = ""
+    restores: str = ""
+    """The checkpoint from which the last start began, or ""."""
+
+    @property
+    def stays_stopped(self) -> bool:
+        """Whether a user has asked for the end of this run, by a stop or by a checkpoint."""
+        pending = self.checkpointing
+        return self.manually_stopped or (pending is not None and pending.exits and pending.run == self.run)
 
     @property
     def alive(self) -> bool:
@@ -211,6 +223,15 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, commits=(*state.commits, event.commit_id), frozen_by_commit=frozen)
         case e.ContainerCommitted(commit_id=ended) | e.ContainerCommitFailed(commit_id=ended):
             return replace(state, commits=tuple(other for other in state.commits if other != ended))
+        case e.ContainerCheckpointRequested():
+            return replace(state, checkpointing=event)
+        case e.ContainerCheckpointed():
+            saved = (*state.checkpoints, event.checkpoint)
+            return replace(state, checkpointing=None, checkpoints=saved, manually_stopped=state.stays_stopped)
+        case e.ContainerCheckpointFailed():
+            return replace(state, checkpointing=None, checkpoint_error=event.error)
+        case e.ContainerCheckpointRemoved():
+            return replace(state, checkpoints=tuple(each for each in state.checkpoints if each != event.checkpoint))
         case e.ContainerNoted():
             return replace(state, terminal=event.attributes) if event.action == "resize" else state
         case e.ContainerRenamed():
@@ -270,7 +291,15 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
 def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *, by_policy: bool) -> ContainerState:
     """A start that the policy did not cause resets the policy's backoff, as moby's ResetRestartManager does."""
     networks = event.networks if event.networks is not None else state.networks
-    state = replace(state, run=event.run, restart_due_at=0, stop=None, manually_stopped=False, networks=networks)
+    state = replace(
+        state,
+        run=event.run,
+        restart_due_at=0,
+        stop=None,
+        manually_stopped=False,
+        networks=networks,
+        restores=event.checkpoint,
+    )
     return state if by_policy else replace(state, restart_count=0, restart_delay_ms=0)
 
 

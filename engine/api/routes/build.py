@@ -46,7 +46,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def build() -> Response:
         request = current_request()
         query = Query.of(request)
-        _refuse_what_is_missing(query)
+        _refuse_what_is_missing(query, experimental=context.config.experimental)
         wish, cause, builds = wish_of(query, request, context), cause_of(request), await service_of(context)
 
         async def produce(emit: Emit) -> None:
@@ -105,7 +105,9 @@ async def service_of(context: ApiContext) -> BuildService:
     return await context.builds.service()
 
 
-def _refuse_what_is_missing(query: Query) -> None:
+def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:
+    if query.flag("squash") and experimental:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "squash is not implemented by this engine: use a multi-stage build")
     if query.flag("squash"):
         raise Rejected(Reason.INVALID, "squash is only supported with experimental mode")
     if query.text("version") not in ("", "1", "2"):

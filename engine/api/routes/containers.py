@@ -33,6 +33,7 @@ from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match,
 from engine.api.operations.refusals import Refusals
 from engine.api.operations.wait_settled import at_rest
 from engine.api.params import Query, cause_of
+from engine.api.routes.checkpoints import checkpoint_to_restore
 from engine.planning import transactions
 from engine.planning.containers import checked_name
 
@@ -67,9 +68,8 @@ def blueprint(context: ApiContext) -> Blueprint:
                 Reason.INVALID,
                 "starting container with non-empty request body was deprecated since API v1.22 and removed in v1.24",
             )
-        if Query.of(request).text("checkpoint"):
-            raise Rejected(Reason.INVALID, "checkpoint is only supported in experimental mode")
-        await verbs.start(context.views.containers.find(name), cause_of(request))
+        checkpoint = await checkpoint_to_restore(context, name, Query.of(request))
+        await verbs.start(context.views.containers.find(name), cause_of(request), checkpoint)
         return empty(204)
 
     for verb, move in verbs.moves().items():
@@ -124,12 +124,12 @@ class Verbs:
             "rename": self.rename,
         }
 
-    async def start(self, state: ContainerState, cause: Cause) -> None:
+    async def start(self, state: ContainerState, cause: Cause, checkpoint: str = "") -> None:
         """Return when the start has its outcome. Raises its error: 400 for an invalid command, else 500."""
         context = self._context
         if state.filling:
             await at_rest(context, state.container_id)
-        intent = c.StartContainer(container_id=state.container_id, at=context.clock.now_ns())
+        intent = c.StartContainer(container_id=state.container_id, at=context.clock.now_ns(), checkpoint=checkpoint)
         state = self._newest(state.container_id)
         if state.status is Status.RESTARTING:
             # As in moby, a container that waits for its restart counts as running. The policy continues with its delay

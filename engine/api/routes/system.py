@@ -24,15 +24,13 @@ from engine.oci import cdi
 from engine.planning.swarm import SwarmStatus
 
 NO_CACHE = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
-PING_HEADERS = {
-    **versions.COMMON_HEADERS,
-    **NO_CACHE,
-    "Docker-Experimental": "false",
-}
+PING_HEADERS = {**versions.COMMON_HEADERS, **NO_CACHE}
 
 
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("system", __name__)
+    experimental = context.config.experimental
+    fixed = {**PING_HEADERS, "Docker-Experimental": str(experimental).lower()}
     builder = {"Builder-Version": "2" if context.config.features.get("buildkit", True) else "1"}  # BLD-19
 
     def swarm_header() -> str:
@@ -48,12 +46,14 @@ def blueprint(context: ApiContext) -> Blueprint:
             return b"OK"
 
         response = repeatable(render, "text/plain; charset=utf-8")
-        response.headers.extend({**PING_HEADERS, **builder, "Swarm": swarm})
+        response.headers.extend({**fixed, **builder, "Swarm": swarm})
         return response
 
     @routes.get("/version")
     async def version() -> Response:
-        body = json_body(shapes.version(context.host.facts(), context.config.min_api_version))
+        body = json_body(
+            shapes.version(context.host.facts(), context.config.min_api_version, experimental=experimental)
+        )
         return repeatable(lambda: body)
 
     @routes.get("/info")

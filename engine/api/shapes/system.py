@@ -59,13 +59,13 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     swarm: Mapping[str, Any]
 
 
-def version(host: HostFacts, oldest: str) -> dict[str, Any]:
+def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict[str, Any]:
     """oldest: the oldest supported API version."""
     details = {
         "ApiVersion": versions.render(versions.API_VERSION_MAX),
         "Arch": host.architecture,
         "BuildTime": "",
-        "Experimental": "false",
+        "Experimental": str(experimental).lower(),
         "GitCommit": "",
         "GoVersion": "",
         "KernelVersion": host.kernel_version,
@@ -80,6 +80,7 @@ def version(host: HostFacts, oldest: str) -> dict[str, Any]:
         "Os": "linux",
         "Arch": host.architecture,
         "KernelVersion": host.kernel_version,
+        **({"Experimental": True} if experimental else {}),
         "Components": [
             {"Name": "Engine", "Version": versions.ENGINE_VERSION, "Details": details},
             {"Name": "Python", "Version": sys.version.split()[0]},
@@ -131,7 +132,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         **proxies(os.environ),
         "Name": host.name,
         "Labels": list(config.labels),
-        "ExperimentalBuild": False,
+        "ExperimentalBuild": config.experimental,
         "ServerVersion": versions.ENGINE_VERSION,
         "Runtimes": runtimes(config),
         "DefaultRuntime": config.default_runtime,

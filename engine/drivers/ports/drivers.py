@@ -20,7 +20,7 @@ from engine.drivers.ports.peers import PeerNetwork
 from engine.drivers.ports.plugins import IPAM, NETWORK, PluginFiles, Plugins, exists
 from engine.drivers.ports.registry import Registry
 from engine.drivers.ports.repositories import Repositories
-from engine.drivers.ports.runtime import Meter, Runtime, Streams
+from engine.drivers.ports.runtime import Checkpoints, Meter, Runtime, Streams
 from engine.drivers.ports.storage import (
     BlobStore,
     ContainerFolders,
@@ -78,6 +78,8 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     leave_clients_attached: Callable[[], None]
     configure: Callable[[DaemonConfig], None]
     """Applies a reloaded configuration."""
+    checkpoints: Checkpoints | None = None
+    """Only in experimental mode."""
     end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     """Ends the processes of drivers that would outlive the engine, and all containers with them."""
 

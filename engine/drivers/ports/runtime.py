@@ -72,6 +72,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     log: LogSpec
     runtime: str = "native"
     netns_fd: int = -1
+    checkpoint: str = ""
+    """The folder from which an OCI runtime restores the processes, or ""."""
 
 
 class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
@@ -173,6 +175,21 @@ class Runtime(Protocol):
     def ooms(self) -> AsyncIterator[OutOfMemory]:
         """Yield OOM kills as they happen, with the newest count of each run. At-least-once. For an ended run, the exit
         has this information."""
+        ...
+
+
+class Checkpoints(Protocol):
+    """Saves the processes of containers that an OCI runtime runs. path: the folder of one checkpoint."""
+
+    async def exists(self, path: str) -> bool: ...
+
+    async def save(self, container_id: str, run: int, path: str, *, exits: bool) -> None:
+        """The folder appears complete and on disk, or not at all. The work continues without the engine; a repeated
+        call waits for it, or finds the folder. Raises PortError, and the container runs on."""
+        ...
+
+    async def remove(self, path: str) -> None:
+        """Idempotent. Raises PortError."""
         ...
 
 

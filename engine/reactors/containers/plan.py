@@ -11,6 +11,7 @@ import msgspec
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.ids import ContainerID
 
 
@@ -58,6 +59,14 @@ class Update(Effect, frozen=True, kw_only=True):
     number: int
 
 
+class Save(Effect, frozen=True, kw_only=True):
+    """Make a checkpoint. It needs an outcome also if the container has ended."""
+
+    run: int
+    checkpoint: Checkpoint
+    exits: bool
+
+
 class JoinNetwork(Effect, frozen=True, kw_only=True):
     """The request itself stays in the state, because effects are keys and must be hashable."""
 
@@ -91,7 +100,9 @@ def plan(state: ContainerState) -> tuple[Effect, ...]:
         effects.append(Start(container_id=of, run=state.run))
     if state.status is Status.RESTARTING and state.restart_due_at:
         effects.append(StartAgain(container_id=of, run=state.run, due_at=state.restart_due_at))
-    if state.status is Status.REMOVING and not state.alive:
+    if pending := state.checkpointing:
+        effects.append(Save(container_id=of, run=pending.run, checkpoint=pending.checkpoint, exits=pending.exits))
+    elif state.status is Status.REMOVING and not state.alive:
         effects.append(Remove(container_id=of))
     if not state.alive:
         return tuple(effects)

@@ -24,6 +24,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.bulkhead import Bulkhead, run_forever
 from engine.reactors.base import ReactorContext, follow_log
 from engine.reactors.containers import plan as effects
+from engine.reactors.containers.checkpoint import save
 from engine.reactors.containers.fills import Fills
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.network_connect import NetworkConnections
@@ -137,6 +138,8 @@ class Lifecycle:
                 await self._freezes.thaw(effect, correlation)
             case effects.Update():
                 await self._updates.update(effect, correlation)
+            case effects.Save():
+                await save(self._context, effect, correlation)
             case effects.JoinNetwork():
                 await self._connections.join(effect, correlation)
             case effects.LeaveNetwork():

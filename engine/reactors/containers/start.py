@@ -27,6 +27,7 @@ from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command, Rejected
+from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.values.mounts import MountPoint
@@ -265,6 +266,7 @@ class Starts:
                 ),
                 runtime=self._runtimes.get(state.runtime, "native"),
                 netns_fd=sandboxing.netns_fd,
+                checkpoint=state.restores and Checkpoint(name=state.restores).path(self._network.etc.folder(state)),
             )
             async with self.log_plugins.piped(state, launch.log) as log:
                 return await self._runtime.start(replace(launch, log=log))

@@ -301,6 +301,12 @@ class LinuxRuntime:
         """Return the pid of a container's first process; 0 if it does not run."""
         return next((pid for key, pid in self._running.items() if key[0] == container_id and not key[2]), 0)
 
+    async def checkpoint(self, container_id: str, run: int, draft: str, path: str, *, exits: bool) -> None:
+        """See `Checkpoints.save`. draft: the folder until it is complete."""
+        plan_ = {"container_id": container_id, "run": run, "draft": draft, "path": path, "exits": exits}
+        if (log := await self._ask("checkpoint", plan=plan_)) is not None:
+            raise PortError("checkpoint", _last_complaint(log))
+
     async def freeze(self, container_id: str) -> None:
         await self._groups.set_frozen(container_id, frozen=True)
 
@@ -457,12 +463,12 @@ def start_error(operation: str, prefix: str, refusal: Refusal) -> PortError:
 
 
 def _last_complaint(log: str) -> str:
-    """Return the last message of a foreign runtime's JSON log, which moby shows."""
+    """Return the last message of a foreign runtime's JSON log, which moby shows, and the errors of CRIU."""
     found = "the OCI runtime gave no reason"
     for line in log.splitlines():
         with contextlib.suppress(msgspec.DecodeError):
             found = msgspec.json.decode(line, type=dict[str, str]).get("msg", found)
-    return found
+    return "; ".join((found, *(line for line in log.splitlines() if line.startswith("Error ("))))
 
 
 def _read(path: str) -> str:

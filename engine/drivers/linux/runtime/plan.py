@@ -157,6 +157,7 @@ def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDriv
         "config": msgspec.json.encode(config),
         "own_pid_namespace": any(e["type"] == "pid" and not e.get("path") for e in namespaces),
         "cgroup": {**group, "writes": [], "device_program": b""},
+        "checkpoint": launch.checkpoint,
         "hidden_cgroup": facts.unified if facts.version == 1 else "",
         "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
         "stdio": stdio_plan(launch.stdio, launch.log, logs),

@@ -21,7 +21,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import NoReturn
 
-    from .plans import ForeignPlan
+    from .plans import CheckpointPlan, ForeignPlan
+
+_SAVE = 'to=$1; shift; umask 077; mkdir -p "${0%/*}" && mkdir "$0" && "$@" &&'
+_SAVE += ' sync -f "$0" && mv -T "$0" "$to" && sync -f "$to"'
+"""In one child, so that the supervisor does not wait for the disk."""
 
 
 class Bundle:
@@ -39,7 +43,7 @@ class Bundle:
         self.remove()
         os.makedirs(self.path + "/rootfs", 0o700)
         os.makedirs(self.state, 0o700, exist_ok=True)
-        for name, data in (("config.json", config), ("netns", b"")):
+        for name, data in (("config.json", config), ("netns", b""), ("criu.conf", b"network-lock nftables\n")):
             with open(f"{self.path}/{name}", "wb") as file:
                 file.write(data)
 
@@ -58,6 +62,25 @@ class Bundle:
         if terminal:
             files += ["--console-socket", f"{tag}.sock"]  # relative to the bundle, because socket paths must be short
         return [*self._base(tag), verb, "--detach", *files, *options, self.container_id]
+
+    def checkpoint_command(self, plan: CheckpointPlan) -> list[str]:
+        options = self.criu_options(plan["draft"]) + ([] if plan["exits"] else ["--leave-running"])
+        runtime = [*self._base("dump"), "checkpoint", *options, self.container_id]
+        return ["/bin/sh", "-c", _SAVE, plan["draft"], plan["path"], *runtime]
+
+    def criu_options(self, folder: str) -> list[str]:
+        return ["--image-path", folder, "--work-path", self.path + "/criu", "--file-locks"]
+
+    def criu_errors(self, verb: str) -> str:
+        """Return the last errors of CRIU's `dump` or `restore`, and delete its log."""
+        try:
+            with open(f"{self.path}/criu/{verb}.log", "rb") as file:
+                os.unlink(file.name)
+                file.seek(max(0, file.seek(0, os.SEEK_END) - (1 << 20)))
+                errors = [line[line.index(b"Error (") :] for line in file if b"Error (" in line]
+        except OSError:
+            return ""
+        return b"".join(errors[-4:]).decode(errors="replace")
 
     def delete_command(self) -> list[str]:
         return [*self._base("delete"), "delete", "--force", self.container_id]
@@ -130,10 +153,10 @@ def _child(
     try:
         p.restore_signals(settings.ignored_signals)
         k.mount(None, b"/", None, k.MS_SLAVE | k.MS_REC)
+        if netns_fd >= 0:
+            k.mount(rootfs.through(netns_fd), os.fsencode(bundle.path + "/netns"), None, k.MS_BIND)
         if plan is not None:
             rootfs.mount_overlay(plan["rootfs"], os.fsencode(bundle.path + "/rootfs"))
-            if netns_fd >= 0:
-                k.mount(rootfs.through(netns_fd), os.fsencode(bundle.path + "/netns"), None, k.MS_BIND)
             if plan["hidden_cgroup"]:
                 # crun does not support a v1 host that also has a v2 mount
                 k.umount(os.fsencode(plan["hidden_cgroup"]))
@@ -142,7 +165,8 @@ def _child(
         place((stdio.stdin, stdio.stdout, stdio.stderr))
         k.close_all_but({0, 1, 2})
         os.chdir(bundle.path)
-        os.execve(command[0], command, {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"})
+        search = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+        os.execve(command[0], command, {"PATH": search, "CRIU_CONFIG_FILE": bundle.path + "/criu.conf"})
     except OSError as error:
         words = (error.strerror or str(error)).lower().replace('"', "'")
         with open(command[command.index("--log") + 1], "a") as log:

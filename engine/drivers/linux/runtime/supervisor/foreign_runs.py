@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from .child import Settings
     from .engine_connections import Connection
     from .groups import Groups
-    from .plans import ExecPlan, ForeignPlan
+    from .plans import CheckpointPlan, ExecPlan, ForeignPlan
     from .process_table import ProcessTable
 
 
@@ -31,6 +31,8 @@ class ForeignRuns:
         self._groups, self._table = groups, table
         self._cleaning: dict[str, Callable[[], None] | None] = {}
         """Containers whose last run the runtime is deleting, each with the start that waits for that."""
+        self._saving: dict[str, list[Callable[[str | None], None]]] = {}
+        """Containers whose checkpoint is in progress, each with the functions that wait for its end."""
 
     def start(self, caller: tuple[Connection, int], fds: list[int], plan: ForeignPlan) -> None:
         """Start a container's first process. `caller` gets the reply."""
@@ -41,11 +43,15 @@ class ForeignRuns:
         process.callers.append(caller)
         netns = process.take_descriptors(fds)
 
+        verb, options = "run", ["--bundle", bundle.path]
+        if folder := plan.get("checkpoint"):
+            verb, options = "restore", options + bundle.criu_options(folder)
+
         def begin() -> None:
             try:
                 bundle.write(plan["config"])
                 self._groups.claim(container, plan["cgroup"])
-                self._run(process, bundle, "run", "init", ["--bundle", bundle.path], plan, netns)
+                self._run(process, bundle, verb, "init", options, plan, netns)
             except OSError as error:
                 self._table.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
 
@@ -65,11 +71,41 @@ class ForeignRuns:
             file.write(plan["document"])
         self._run(process, target.bundle, "exec", process.exec_id, ["--process", document], None, -1)
 
+    def checkpoint(self, plan: CheckpointPlan, done: Callable[[str | None], None]) -> None:
+        """Save a container's processes. `done` gets None, or the log of a failure. Idempotent. Raises OSError."""
+        container = plan["container_id"]
+        if container not in self._saving:
+            if os.path.isdir(plan["path"]):
+                done(None)
+                return
+            self._save(plan)
+        self._saving.setdefault(container, []).append(done)
+
+    def _save(self, plan: CheckpointPlan) -> None:
+        process = self._table.find(plan["container_id"])
+        if process is None or process.run != plan["run"] or (bundle := process.bundle) is None:
+            raise ProcessLookupError(3, "the container does not run with an OCI runtime")
+
+        def ended(status: int) -> None:
+            log = bundle.complaint("dump") + bundle.criu_errors("dump")
+            for waiting in self._saving.pop(process.id):
+                waiting(log if status else None)
+
+        bundle.forget("dump")
+        command, stdio = bundle.checkpoint_command(plan), Stdio(self._null, self._null, self._null)
+        with open(f"/proc/{process.pid}/ns/net", "rb") as netns:
+            pid = foreign.fork_runtime(command, stdio, self._settings, bundle, None, netns.fileno())
+        self._table.helpers[pid] = ended
+
     def clean(self, bundle: foreign.Bundle) -> None:
+        if bundle.container_id in self._saving:  # the runtime still uses its state
+            self._cleaning[bundle.container_id] = None
+            self._saving[bundle.container_id].append(lambda log: self.clean(bundle))
+            return
         stdio = Stdio(self._null, self._null, self._null)
         pid = foreign.fork_runtime(bundle.delete_command(), stdio, self._settings, bundle, None, -1)
         self._table.helpers[pid] = lambda status: self._cleaned(bundle)
-        self._cleaning[bundle.container_id] = None
+        self._cleaning.setdefault(bundle.container_id)
 
     def _cleaned(self, bundle: foreign.Bundle) -> None:
         (self._cleaning.pop(bundle.container_id) or bundle.remove)()
@@ -113,6 +149,7 @@ class ForeignRuns:
         if process.pid:
             self._table.adopt(process)
         else:
-            self._table.fail(process, "runtime log: " + bundle.complaint(tag), 0, 0, reaped=True)
+            log = bundle.complaint(tag) + bundle.criu_errors("restore")
+            self._table.fail(process, "runtime log: " + log, 0, 0, reaped=True)
         if process.exec_id:
             bundle.forget(tag)

@@ -180,9 +180,20 @@ class ForeignPlan(TypedDict):
     config: bytes
     own_pid_namespace: bool
     cgroup: GroupPlan
+    checkpoint: NotRequired[str]
     hidden_cgroup: str
     rootfs: RootfsPlan
     stdio: StdioPlan
+
+
+class CheckpointPlan(TypedDict):
+    """The processes are saved in the folder `draft`, which then becomes `path`."""
+
+    container_id: str
+    run: int
+    draft: str
+    path: str
+    exits: bool
 
 
 class ExecPlan(TypedDict):

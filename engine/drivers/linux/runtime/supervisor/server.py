@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from .foreign import Bundle
-    from .plans import ContainerPlan, ExecPlan, ForeignPlan, GroupPlan
+    from .plans import CheckpointPlan, ContainerPlan, ExecPlan, ForeignPlan, GroupPlan
 
 IDLE_S = 60.0
 SWEEP_S = 0.2
@@ -201,6 +201,11 @@ class Supervisor:
         if (container, "", run) in self._table.exits:
             return 0
         self._foreign.start(caller, fds, plan)
+        return LATER
+
+    def _do_checkpoint(self, caller: tuple[Connection, int], fds: list[int], *, plan: CheckpointPlan) -> object:
+        """The reply is None, or the runtime's log after a failure."""
+        self._foreign.checkpoint(plan, lambda log: self._engines.answer(*caller, True, log))
         return LATER
 
     def _clean(self, bundle: Bundle) -> None:

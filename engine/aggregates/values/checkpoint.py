@@ -1,0 +1,27 @@
+"""A checkpoint: the saved processes of a container (CTR-45)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.ids import RESTRICTED_NAME
+
+
+class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """directory: of the host, in which its folder is; "" for the container's own."""
+
+    name: str
+    directory: str = ""
+
+    def path(self, container_folder: str) -> str:
+        return f"{self.directory or f'{container_folder}/checkpoints'}/{self.name}"
+
+
+def checked(name: str, directory: str = "") -> Checkpoint:
+    """Raises Rejected(INVALID). Source: moby daemon/checkpoint.go."""
+    if not RESTRICTED_NAME.fullmatch(name) or name.endswith("."):
+        raise Rejected(Reason.INVALID, f'invalid checkpoint ID "{name}", only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed')
+    if directory and (not directory.startswith("/") or "\0" in directory):
+        raise Rejected(Reason.INVALID, "the checkpoint directory must be an absolute path")
+    return Checkpoint(name=name, directory=directory.rstrip("/") or directory)
