@@ -107,6 +107,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     live_restore: bool = True
     shutdown_timeout_s: int = 15
     labels: tuple[str, ...] = ()
+    swarm_default_advertise_addr: str = ""
     node_generic_resources: tuple[str, ...] = ()
 
     tls: bool | None = None

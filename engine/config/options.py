@@ -254,10 +254,10 @@ OPTIONS: tuple[Option, ...] = (
         "feature",
         Kind.FEATURES,
         f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
-        "cdi=false turns CDI off; other features have no effect",
+        "cdi=false turns CDI off at the next start; others have no effect (there is one image store)",
         key="features",
     ),
-    _accept("network-control-plane-mtu", Kind.NUMBER, "only a swarm has a control plane network"),
+    _accept("network-control-plane-mtu", Kind.NUMBER, "the nodes of a swarm talk over TCP, which finds the MTU"),
     _accept("raw-logs", Kind.BOOLEAN, "the engine's log always has full timestamps and no colours"),
     _accept(
         "storage-opt",
@@ -268,7 +268,7 @@ OPTIONS: tuple[Option, ...] = (
         accepted="`overlay2.override_kernel_check`",
         otherwise="the storage drivers have no options",
     ),
-    _accept("swarm-default-advertise-addr", Kind.TEXT, "only a swarm uses it"),
+    _have("swarm-default-advertise-addr", Kind.TEXT, "address or interface for a swarm, if the request names none"),
     _accept("userland-proxy-path", Kind.TEXT, "the engine relays ports itself"),
     _refuse("allow-direct-routing", Kind.BOOLEAN, False, "containers can be reached only through published ports"),
     _refuse(

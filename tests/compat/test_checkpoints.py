@@ -94,3 +94,12 @@ def test_what_cannot_be_saved_or_restored_is_refused(own: Engine, tmp_path: Path
         (403, "POST", "oci/start?checkpoint=one&checkpoint-dir=/x", None),
     ):
         assert own.request(method, f"/containers/{path}", body)[0] == status, path
+
+
+def test_info_has_the_features_of_a_runtime(own: Engine) -> None:
+    """SYS-23: since API 1.44."""
+    assert (
+        '"ociVersionMin":'
+        in own.json("/info")["Runtimes"]["runc"]["status"]["org.opencontainers.runtime-spec.features"]
+    )
+    assert "status" not in own.json("/v1.43/info")["Runtimes"]["runc"]

@@ -62,6 +62,7 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
             "insecure-registries": ["10.0.0.0/8", "old.example:5000"],
             "max-concurrent-downloads": 7,
             "shutdown-timeout": 4,
+            "features": {"buildkit": False},
             "runtimes": {"other": {"path": "/usr/bin/other"}},
             "default-runtime": "other",
             "icc": False,
@@ -75,6 +76,8 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
     assert info["RegistryConfig"]["Mirrors"] == ["https://mirror.example/"]
     assert "10.0.0.0/8" in info["RegistryConfig"]["InsecureRegistryCIDRs"]
     assert info["Runtimes"]["other"]["path"] == "/usr/bin/other"
+    with engine.answering("GET", "/_ping") as answer:
+        assert answer.headers["Builder-Version"] == "1"
     [message] = told(engine, since)
     assert (message["Type"], message["Action"], message["Actor"]["ID"]) == ("daemon", "reload", info["ID"])
     attributes = message["Actor"]["Attributes"]

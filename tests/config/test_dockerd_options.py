@@ -136,6 +136,7 @@ EVERYTHING = {
     "builder": {"gc": {"enabled": True}}, "host-gateway-ip": "10.9.8.7", "deprecated-key-path": "/x",
     "default-ipc-mode": "shareable", "default-cgroupns-mode": "private", "default-stop-timeout": 1,
     "experimental": True,
+    "swarm-default-advertise-addr": "127.0.0.9",
     "log-format": "json", "raw-logs": True, "seccomp-profile": "", "ip-forward-no-drop": True,
     "registry-mirrors": ["http://127.0.0.1:5001"],
 }  # fmt: skip
@@ -177,3 +178,9 @@ def test_a_runtime_is_found_by_name_and_gets_its_arguments(engine: Engine) -> No
     assert "nvidia-container-runtime: no such file or directory" in missing.stderr
     asked = engine.cli("run", "--rm", "--runtime", "wrapped", "busybox", "true", check=False)
     assert asked.returncode not in (0, 127), asked.stderr
+
+
+@pytest.mark.root
+def test_a_swarm_advertises_the_configured_address(engine: Engine) -> None:
+    engine.post("/swarm/init", {"ListenAddr": "127.0.0.9:2377"})
+    assert engine.json("/info")["Swarm"]["NodeAddr"] == "127.0.0.9"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from msgspec.structs import replace
 from quart import Blueprint, Response, after_this_request
 from quart.typing import ResponseTypes
 
@@ -40,12 +41,14 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def init() -> Response:
         _check_not_rootless(context)
         body = await decode_body(request, shapes.InitBody)
+        body = replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)
         return json_response(await swarm_of(context).init(shapes.init_request(body), cause_of(request)))
 
     @routes.post("/swarm/join")
     async def join() -> Response:
         _check_not_rootless(context)
         body = await decode_body(request, shapes.JoinBody)
+        body = replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)
         await swarm_of(context).join(shapes.join_request(body), cause_of(request))
         return empty(200)
 

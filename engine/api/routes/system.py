@@ -31,17 +31,17 @@ def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("system", __name__)
     experimental = context.config.experimental
     fixed = {**PING_HEADERS, "Docker-Experimental": str(experimental).lower()}
-    builder = {"Builder-Version": "2" if context.config.features.get("buildkit", True) else "1"}  # BLD-19
 
     def swarm_header() -> str:
         return swarm_shapes.ping_header(context.swarm.status if context.swarm is not None else SwarmStatus())
 
     @routes.get("/_ping")  # clients send HEAD first
     async def ping() -> Response:
-        swarm = swarm_header()
+        swarm, config = swarm_header(), context.config
+        builder = {"Builder-Version": "2" if config.features.get("buildkit", True) else "1"}  # BLD-19
 
         def render() -> bytes:
-            if swarm_header() != swarm:
+            if swarm_header() != swarm or context.config is not config:
                 raise NotRepeatable
             return b"OK"
 
@@ -60,7 +60,13 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def info() -> Response:
         swarm = await swarm_info(context)
         specifications, invalid = await context.ports.devices.specifications(context.config.cdi_spec_dirs)
+        runtimes = context.config.runtimes if current_request().api_version >= (1, 44) else {}
+        features = {
+            name: await context.host.runtime_features((each.path, *each.runtime_args))
+            for name, each in runtimes.items()
+        }
         facts = shapes.InfoFacts(
+            runtime_features=features,
             host=context.host.facts(),
             config=context.config,
             engine_id=context.engine_id,

@@ -53,6 +53,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     log_drivers: tuple[str, ...] = ()
     volume_drivers: tuple[str, ...] = ()
     init_path: str = ""
+    runtime_features: Mapping[str, str] = {}
     selinux: bool = False
     devices: tuple[str, ...] = ()
     damage: tuple[str, ...] = ()
@@ -134,7 +135,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         "Labels": list(config.labels),
         "ExperimentalBuild": config.experimental,
         "ServerVersion": versions.ENGINE_VERSION,
-        "Runtimes": runtimes(config),
+        "Runtimes": runtimes(config, facts.runtime_features),
         "DefaultRuntime": config.default_runtime,
         "Swarm": facts.swarm,
         "LiveRestoreEnabled": config.live_restore,
@@ -181,10 +182,12 @@ def registry_config(config: DaemonConfig, api_version: versions.ApiVersion) -> d
     return shape
 
 
-def runtimes(config: DaemonConfig) -> dict[str, Any]:
+def runtimes(config: DaemonConfig, features: Mapping[str, str]) -> dict[str, Any]:
     shape: dict[str, dict[str, Any]] = {"native": {"path": "native"}}
     for name, runtime in config.runtimes.items():
         shape[name] = {"path": runtime.path}
+        if features.get(name):
+            shape[name]["status"] = {"org.opencontainers.runtime-spec.features": features[name]}
         if runtime.runtime_args:
             shape[name]["runtimeArgs"] = list(runtime.runtime_args)
     return shape

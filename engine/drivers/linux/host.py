@@ -8,7 +8,11 @@ import functools
 import os
 import platform
 import re
+import subprocess
 from pathlib import Path
+
+import msgspec
+import trio
 
 from engine.aggregates.values.cpusets import numbers
 from engine.config import rootless
@@ -16,6 +20,7 @@ from engine.drivers.linux import apparmor
 from engine.drivers.linux.runtime.host import delegated_cgroup
 from engine.drivers.ports.host import HostFacts
 
+FEATURES_S = 10.0
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "ppc64le": "ppc64le", "s390x": "s390x"}
 """The kernel's names of architectures -> Go's."""
 
@@ -68,6 +73,7 @@ class LinuxHost:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
+        self._features: dict[tuple[str, ...], str] = {}
         self._rootless = rootless.owner() is not None
 
     def facts(self) -> HostFacts:
@@ -105,6 +111,16 @@ class LinuxHost:
 
     def emulated(self) -> tuple[str, ...]:
         return emulated_in(Path("/proc/sys/fs/binfmt_misc"))
+
+    async def runtime_features(self, command: tuple[str, ...]) -> str:
+        if command not in self._features:
+            found = b""
+            failures = (OSError, ValueError, subprocess.CalledProcessError, msgspec.DecodeError)
+            with contextlib.suppress(*failures), trio.move_on_after(FEATURES_S):
+                done = await trio.run_process([*command, "features"], capture_stdout=True, stderr=subprocess.DEVNULL)
+                found = msgspec.json.format(done.stdout, indent=-1)
+            self._features[command] = found.decode(errors="replace")
+        return self._features[command]
 
     def cpu_usage(self) -> tuple[int, int]:
         """Sum the first seven columns of /proc/stat, as moby's stats collector does."""

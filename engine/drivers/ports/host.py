@@ -55,6 +55,10 @@ class Host(Protocol):
         enough for the event loop."""
         ...
 
+    async def runtime_features(self, command: tuple[str, ...]) -> str:
+        """Return the JSON of an OCI runtime's command `features`; "" if it has none. Each is asked once."""
+        ...
+
     def cpu_usage(self) -> tuple[int, int]:
         """Return (CPU time of all CPUs since boot in ns, over all states; number of online CPUs). A container's CPU
         usage is relative to it."""

@@ -44,6 +44,9 @@ class SimulatedHost:
     def emulated(self) -> tuple[str, ...]:
         return ()
 
+    async def runtime_features(self, command: tuple[str, ...]) -> str:
+        return ""
+
     def cpu_usage(self) -> tuple[int, int]:
         return 0, 2
 
