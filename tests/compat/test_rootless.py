@@ -29,6 +29,7 @@ def own() -> Iterator[RootlessEngine]:
     try:
         made.add_uplink(f"{HOST}/24")
         made.in_namespace("ip", "route", "replace", "default", "via", "192.0.2.1")
+        made.in_namespace("ip", "route", "add", "172.18.0.0/16", "dev", "eth0")
         made.start()
         made.load_busybox()
         made.cli("network", "create", "shop")
@@ -61,7 +62,7 @@ def test_an_ordinary_user_publishes_a_port(own: RootlessEngine) -> None:
     assert os.stat(f"/proc/{own.json('/containers/web/json')['State']['Pid']}").st_uid == USER
     assert "docker0" not in own.in_namespace("ip", "link").stdout
     assert "permission denied" in own.cli("run", "--rm", "-p", "80:80", *WEB, check=False).stderr
-    assert "172.18.0." in own.out("run", "--rm", "--network", "shop", "busybox", "nslookup", "-type=a", "web.")
+    assert "172.19.0." in own.out("run", "--rm", "--network", "shop", "busybox", "nslookup", "-type=a", "web.")
 
 
 def test_the_log_names_the_user_and_the_tools_find_it(own: RootlessEngine) -> None:

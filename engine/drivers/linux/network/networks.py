@@ -207,6 +207,9 @@ class LinuxNetworks:
     async def host_subnets(self) -> tuple[str, ...]:
         """Return the destinations of the host's routes, without those of the engine; automatically selected subnets
         must not overlap them."""
+        if self._kernel.uplink is not None:  # only the event loop's thread is in the host's namespace
+            with netlink.open_socket(netlink.ROUTE) as route:
+                return tuple(sorted(links.route_destinations(route)))
         return await self._kernel.links.call(self._host_subnets)
 
     async def interfaces(self) -> tuple[HostInterface, ...]:
