@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import TypeVar
 
 from msgspec.structs import replace
 from quart import Blueprint, Response, after_this_request
@@ -20,6 +21,8 @@ from engine.planning.swarm import Rotations
 STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
 _TRUE, _FALSE = frozenset("1 t T TRUE true True".split()), frozenset("0 f F FALSE false False".split())
+
+Entering = TypeVar("Entering", shapes.InitBody, shapes.JoinBody)
 
 
 def blueprint(context: ApiContext) -> Blueprint:
@@ -39,16 +42,12 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.post("/swarm/init")
     async def init() -> Response:
-        _check_not_rootless(context)
-        body = await decode_body(request, shapes.InitBody)
-        body = replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)
+        body = _for_this_node(context, await decode_body(request, shapes.InitBody))
         return json_response(await swarm_of(context).init(shapes.init_request(body), cause_of(request)))
 
     @routes.post("/swarm/join")
     async def join() -> Response:
-        _check_not_rootless(context)
-        body = await decode_body(request, shapes.JoinBody)
-        body = replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)
+        body = _for_this_node(context, await decode_body(request, shapes.JoinBody))
         await swarm_of(context).join(shapes.join_request(body), cause_of(request))
         return empty(200)
 
@@ -124,6 +123,8 @@ def _flag(query: Query, name: str) -> bool:
     return False
 
 
-def _check_not_rootless(context: ApiContext) -> None:
+def _for_this_node(context: ApiContext, body: Entering) -> Entering:
+    """Complete a request to enter a swarm. Raises Rejected if this engine cannot."""
     if context.config.rootless:
         raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine cannot be part of a swarm: its tunnels need root")
+    return replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)

@@ -60,13 +60,8 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def info() -> Response:
         swarm = await swarm_info(context)
         specifications, invalid = await context.ports.devices.specifications(context.config.cdi_spec_dirs)
-        runtimes = context.config.runtimes if current_request().api_version >= (1, 44) else {}
-        features = {
-            name: await context.host.runtime_features((each.path, *each.runtime_args))
-            for name, each in runtimes.items()
-        }
         facts = shapes.InfoFacts(
-            runtime_features=features,
+            runtime_features=await _runtime_features(context),
             host=context.host.facts(),
             config=context.config,
             engine_id=context.engine_id,
@@ -108,3 +103,9 @@ def count_containers(containers: Iterable[ContainerState]) -> tuple[int, int, in
     paused = sum(1 for state in containers if state.status is Status.PAUSED)
     alive = sum(1 for state in containers if state.alive)
     return alive - paused, paused, sum(1 for _ in containers) - alive
+
+
+async def _runtime_features(context: ApiContext) -> dict[str, str]:
+    runtimes = context.config.runtimes if current_request().api_version >= (1, 44) else {}
+    ask = context.host.runtime_features
+    return {name: await ask((each.path, *each.runtime_args)) for name, each in runtimes.items()}
