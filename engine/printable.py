@@ -11,6 +11,7 @@ import datetime
 import json
 import logging
 import re
+from collections.abc import Mapping
 from typing import Any
 
 _SECRET_KEY = re.compile(r"token|secret|passw|credential|api.?key", re.IGNORECASE)
@@ -47,6 +48,12 @@ def without_password(url: str) -> str:
 def is_secret(key: str) -> bool:
     """Whether an option with this name has a secret value (`splunk-token`)."""
     return _SECRET_KEY.search(key) is not None
+
+
+def split_secrets(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the options that may be stored in the clear, and the others: also URLs with a password."""
+    secret = {key: value for key, value in options.items() if is_secret(key) or "@" in value.partition("://")[2]}
+    return {key: value for key, value in options.items() if key not in secret}, secret
 
 
 class LineFormatter(logging.Formatter):

@@ -497,7 +497,7 @@ async def test_info_tells_what_the_host_and_the_configuration_are() -> None:
         assert info["NGoroutines"] > 1
         assert info["InitBinary"] == ""
         assert info["Plugins"]["Network"] == ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"]
-        assert info["Plugins"]["Log"] == ["fluentd", "gelf", "journald", "json-file", "local", "syslog"]
+        assert info["Plugins"]["Log"] == "awslogs fluentd gcplogs gelf journald json-file local splunk syslog".split()
         assert info["DriverStatus"][0] == ["Backing Filesystem", LinuxHost().file_system("/var/lib/ishmael")]
         assert info["Swarm"]["LocalNodeState"] == "inactive"
         assert info["Runtimes"]["native"] == {"path": "native"}

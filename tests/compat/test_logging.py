@@ -115,13 +115,13 @@ def test_none_keeps_nothing_and_says_so(engine: Engine) -> None:
 
 def test_unknown_drivers_options_and_tags_are_refused_in_dockers_words(engine: Engine) -> None:
     """LOG-03, LOG-08"""
-    assert "logger: no log driver named 'awslogs' is registered" in refusal(engine, "--log-driver", "awslogs")
+    assert "logger: no log driver named 'etwlogs' is registered" in refusal(engine, "--log-driver", "etwlogs")
     assert "unknown log opt 'x' for log driver local" in refusal(engine, "--log-driver", "local", "--log-opt", "x=1")
     words = refusal(engine, "--log-opt", "tag={{.Colour}}")
     assert "failed to create task for container: failed to initialize logging driver: template: log-tag:1:2:" in words
     assert "can't evaluate field Colour in type *logger.Info" in words
     info = engine.json("/info")
-    assert info["Plugins"]["Log"] == ["fluentd", "gelf", "journald", "json-file", "local", "syslog"]
+    assert info["Plugins"]["Log"] == "awslogs fluentd gcplogs gelf journald json-file local splunk syslog".split()
     assert info["LoggingDriver"] == "json-file"
 
 

@@ -48,7 +48,7 @@ class Stub:
 
 class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        stub, name = self.server.stub, self.path.replace("/", ".").rpartition(".")[2]
+        stub, name = self.server.stub, self.headers.get("X-Amz-Target", self.path).replace("/", ".").rpartition(".")[2]
         request = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with contextlib.suppress(ValueError):
             request = json.loads(request or "null")
@@ -59,6 +59,9 @@ class _Handler(BaseHTTPRequestHandler):
             answer = b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer or {}).encode()
         with contextlib.suppress(OSError):
             self.wfile.write(answer)
+
+    def do_OPTIONS(self) -> None:
+        self.do_POST()
 
 
 def socket_beside(engine: Engine) -> socket.socket:

@@ -39,6 +39,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     layers: tuple[ChainID, ...]
     config: ContainerConfig
     env: EncryptedValue | None
+    log_secrets: EncryptedValue | None = None
     host: HostConfig
     networks: tuple[NetworkAttachment, ...]
     mounts: tuple[MountPoint, ...]

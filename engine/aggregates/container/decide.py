@@ -114,6 +114,7 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
             layers=command.layers,
             config=command.config,
             env=command.env,
+            log_secrets=command.log_secrets,
             host=command.host,
             networks=command.networks,
             mounts=command.mounts,

@@ -28,6 +28,7 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     layers: tuple[ChainID, ...]
     config: ContainerConfig
     env: EncryptedValue | None = None
+    log_secrets: EncryptedValue | None = None
     host: HostConfig
     networks: tuple[NetworkAttachment, ...] = ()
     mounts: tuple[MountPoint, ...] = ()

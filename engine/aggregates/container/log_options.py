@@ -16,6 +16,7 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import go_values as go
 from engine.aggregates.values.config import LogConfig
 from engine.aggregates.values.log_servers import SYSLOG_FORMATS, facility, fluentd_server, gelf_server, syslog_server
+from engine.aggregates.values.log_services import check_awslogs, check_splunk
 from engine.aggregates.values.patterns import compiled
 
 Options = Mapping[str, str]
@@ -181,6 +182,14 @@ def _named(words: str, read: Callable[[str], int], text: str) -> int:
 _ROTATION = frozenset({"max-file", "max-size", "compress"})
 _SYSLOG = "address facility tls-ca-cert tls-cert tls-key tls-skip-verify format"
 _GELF = "address compression-level compression-type tcp-max-reconnect tcp-reconnect-delay"
+_AWSLOGS = (
+    "region endpoint group stream create-group create-stream datetime-format multiline-pattern credentials-endpoint"
+    " force-flush-interval-seconds max-buffered-events format"
+)
+_SPLUNK = (
+    "url token source sourcetype index capath caname insecureskipverify format verify-connection gzip gzip-level"
+    " index-acknowledgment"
+)
 _FLUENTD = (
     "address async async-reconnect-interval buffer-limit max-retries request-ack retry-wait sub-second-precision"
     " write-timeout read-timeout"
@@ -222,6 +231,25 @@ SYSLOG = LogDriver(
     check=_check_syslog,
     unknown="unknown log opt '{name}' for syslog log driver",
 )
+AWSLOGS = LogDriver(
+    name="awslogs",
+    options=_prefixed("awslogs", _AWSLOGS),
+    check=check_awslogs,
+    unknown="unknown log opt '{name}' for awslogs log driver",
+)
+GCPLOGS = LogDriver(
+    name="gcplogs",
+    options=_prefixed("gcp", "project log-cmd meta-zone meta-name meta-id"),
+    unknown='"{name}" is not a valid option for the gcplogs driver',
+)
+SPLUNK = LogDriver(
+    name="splunk",
+    options=_prefixed("splunk", _SPLUNK),
+    check=check_splunk,
+    unknown="unknown log opt '{name}' for splunk log driver",
+)
 
-DRIVERS: Mapping[str, LogDriver] = {each.name: each for each in (FLUENTD, GELF, JOURNALD, JSON_FILE, LOCAL, SYSLOG)}
+DRIVERS: Mapping[str, LogDriver] = {
+    each.name: each for each in (AWSLOGS, FLUENTD, GCPLOGS, GELF, JOURNALD, JSON_FILE, LOCAL, SPLUNK, SYSLOG)
+}
 """Docker's own drivers except `none`. Rules and `replay` use this table when no logs are written."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import assert_never
 
 import msgspec
@@ -40,6 +40,14 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
         return max(0, min(self.deadline - now_ns, self.deadline - self.at))
 
 
+def with_log_secrets(state: ContainerState, decrypt: Callable[[EncryptedValue], bytes]) -> ContainerState:
+    """Return the state with all options of its log driver. It must not enter the log."""
+    if state.log_secrets is None:
+        return state
+    log, secrets = state.host.log_config, msgspec.json.decode(decrypt(state.log_secrets), type=dict[str, str])
+    return replace(state, host=replace(state.host, log_config=replace(log, config={**(log.config or {}), **secrets})))
+
+
 def stop_deadline(now_ns: int, timeout_s: int) -> int:
     """When SIGKILL follows a stop. 0 (never) for a negative timeout or one above STOP_TIMEOUT_MAX_S."""
     return now_ns + timeout_s * 1_000_000_000 if 0 <= timeout_s <= STOP_TIMEOUT_MAX_S else 0
@@ -66,6 +74,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     layers: tuple[ChainID, ...] = ()
     config: ContainerConfig = ContainerConfig()
     env: EncryptedValue | None = None
+    log_secrets: EncryptedValue | None = None
+    """The secret options of the log driver, a JSON object."""
     host: HostConfig = HostConfig()
     networks: tuple[NetworkAttachment, ...] = ()
     mounts: tuple[MountPoint, ...] = ()
@@ -270,6 +280,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         layers=event.layers,
         config=event.config,
         env=event.env,
+        log_secrets=event.log_secrets,
         host=event.host,
         networks=event.networks,
         mounts=event.mounts,

@@ -36,7 +36,7 @@ from engine.errors import PortError
 from engine.planning import random_names, transactions
 from engine.planning.containers import NewContainers, Plan, Request, checked_name, volumes_of
 from engine.planning.volumes import mount_options
-from engine.printable import is_secret
+from engine.printable import split_secrets
 
 PLATFORM_SINCE = (1, 41)
 
@@ -71,7 +71,7 @@ class Creation:
             body, subject = self._body, name.removeprefix("/")
             refusal = Refusal(action=CREATE_CONTAINER, subject=subject, image=body.image, message=error.message)
             secrets = [entry.partition("=")[2] for entry in body.env or ()]
-            secrets += [value for key, value in (body.host_config.log_config.config or {}).items() if is_secret(key)]
+            secrets += split_secrets(body.host_config.log_config.config or {})[1].values()
             await self._refusals.record(refusal, cause, secrets)
             raise
 
@@ -154,9 +154,15 @@ class NewContainer:
             if point.type == "bind" and not point.create_source:
                 await context.ports.host_paths.ensure(point.source, create=False)
         command = replace(command, fills=any(self._may_fill(command, point) for point in command.mounts))
+        owner, log = f"container:{command.container_id}", command.host.log_config
+        public, secret = split_secrets(log.config or {})
+        if secret:
+            host = replace(command.host, log_config=replace(log, config=public))
+            sealed = await context.vault.seal(owner, msgspec.json.encode(secret))
+            command = replace(command, host=host, log_secrets=sealed)
         if not plan.env:
             return command
-        env = await context.vault.seal(f"container:{command.container_id}", msgspec.json.encode(plan.env))
+        env = await context.vault.seal(owner, msgspec.json.encode(plan.env))
         return replace(command, env=env)
 
     def _may_fill(self, command: CreateContainer, point: MountPoint) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.json import encode as json_encode
 from quart import Blueprint, Response
 
-from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.api.context import ApiContext
 from engine.api.http.repeats import Rendered, repeatable
 from engine.api.http.request import current_request
@@ -92,7 +92,7 @@ class _Reads:
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
         return shapes.inspection(
-            state,
+            with_log_secrets(state, context.vault.open),
             env=open_strings(context.vault, state.env),
             probes=context.recent_health(state),
             networks=context.views.networks,

@@ -25,7 +25,7 @@ from engine.aggregates.container.donors import Kind, dependencies
 from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
-from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.aggregates.decider import Command, Rejected
 from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
@@ -259,7 +259,7 @@ class Starts:
                 rootfs=rootfs,
                 stdio=_stdio(state),
                 log=log_spec(
-                    state,
+                    with_log_secrets(state, self._context.vault.open),
                     env=self._processes.env(state),
                     folder=self._network.etc.folder(state),
                     hostname=socket.gethostname(),

@@ -49,7 +49,12 @@ def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -
     ("driver", "options", "words"),
     [
         ("magic", {}, "logger: no log driver named 'magic' is registered"),
-        ("splunk", {"splunk-token": "s"}, "logger: no log driver named 'splunk' is registered"),
+        ("etwlogs", {}, "logger: no log driver named 'etwlogs' is registered"),
+        ("splunk", {"splunk-url": "http://a/b"}, "splunk: expected format scheme://dns_name_or_ip:port for splunk-url"),
+        ("splunk", {"splunk-token": "a\r\nb"}, "splunk: splunk-token must be one word of ASCII"),
+        ("awslogs", {}, "must specify a value for log opt 'awslogs-group'"),
+        ("awslogs", {"awslogs-group": "a", "awslogs-format": "xml"}, "unsupported log format 'xml'"),
+        ("gcplogs", {"gcp-zone": "a"}, '"gcp-zone" is not a valid option for the gcplogs driver'),
         ("json-file", {"colour": "red"}, "unknown log opt 'colour' for json-file log driver"),
         ("local", {"colour": "red"}, "unknown log opt 'colour' for log driver local"),
         ("gelf", {**GELF, "colour": "red"}, 'unknown log opt "colour" for gelf log driver'),
@@ -140,9 +145,12 @@ def test_the_daemons_options_belong_to_its_driver_and_those_of_the_cache_to_all(
 def test_a_cache_is_kept_for_drivers_that_cannot_be_read_unless_it_is_switched_off() -> None:
     """LOG-06"""
     assert [name for name in sorted(DRIVERS) if reads_from_cache(LogConfig(type=name))] == [
+        "awslogs",
         "fluentd",
+        "gcplogs",
         "gelf",
         "journald",
+        "splunk",
         "syslog",
     ]
     assert not reads_from_cache(LogConfig(type="syslog", config={"cache-disabled": "true"}))

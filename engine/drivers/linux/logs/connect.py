@@ -9,12 +9,14 @@ from __future__ import annotations
 import errno
 import os
 import socket
+from collections.abc import Mapping
 from typing import Any
 
 import trio
 
 from engine.drivers.linux.runtime.supervisor.logs.dial import KINDS, Fifo
 from engine.drivers.linux.runtime.supervisor.logs.secure import context
+from engine.drivers.linux.runtime.supervisor.logs.shipper_link import reach
 
 DEADLINE_S = 10.0
 
@@ -29,6 +31,8 @@ async def connect_to_log(plan: dict[str, Any]) -> int:
     server = plan.get("server")
     if server is None or not plan.get("awaited", True):
         return -1
+    if server["network"] == "shipper":
+        return await _shipper(server)
     try:
         with trio.fail_after(DEADLINE_S):
             if server["network"] == "fifo":
@@ -46,6 +50,18 @@ async def connect_to_log(plan: dict[str, Any]) -> int:
         elif plan["driver"] == "syslog" and len(server["paths"]) > 1:
             words = "Unix syslog delivery error"
         raise NoLogServer(words) from error
+
+
+async def _shipper(server: Mapping[str, object]) -> int:
+    def connected() -> socket.socket:
+        """An object, which is closed even if the start was cancelled meanwhile."""
+        words, fds = reach(dict(server))
+        if not fds:
+            raise NoLogServer(words)
+        return socket.socket(fileno=fds[0])
+
+    # Each start has its own limiter: a service that hangs must not use up the threads of others.
+    return (await trio.to_thread.run_sync(connected, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))).detach()
 
 
 def _complaint(error: BaseException, server: dict[str, Any], place: str) -> str:

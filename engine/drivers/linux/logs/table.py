@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from engine.drivers.linux.logs import fluentd, gelf, journald, json_file, local, syslog
+from engine.drivers.linux.logs import fluentd, gelf, journald, json_file, local, shipped, syslog
 from engine.drivers.linux.logs.log_driver import LinuxLogDriver
 from engine.drivers.linux.logs.servers import queue, server
 from engine.drivers.ports.runtime import LogSpec
@@ -21,6 +21,7 @@ LOG_DRIVERS: tuple[LinuxLogDriver, ...] = (
     json_file.JSON_FILE,
     local.LOCAL,
     syslog.SYSLOG,
+    *shipped.SHIPPED,
 )
 
 

@@ -212,6 +212,8 @@ class LinuxRuntime:
         self._groups.learn({launch.container_id: plan.cgroup_path(path)})
         fds = (launch.netns_fd,) if launch.netns_fd >= 0 else ()
         log = prepared["stdio"]["log"]
+        if log["driver"] == "shipped":
+            log["server"]["folder"] = self._exec_root
         try:
             log_fd = await connect_to_log(log)
         except NoLogServer as error:

@@ -231,7 +231,7 @@ class Workers:
 
 
 async def _open(task: str, fields: Mapping[str, object], **options: Any) -> trio.Process:
-    argv = [sys.executable, "-I", "-S", "-c", _BOOT, _import_path(), task, json.dumps(fields)]
+    argv = [sys.executable, "-I", "-S", "-c", _BOOT, import_path(), task, json.dumps(fields)]
     return await trio.lowlevel.open_process(argv, stderr=subprocess.PIPE, cwd="/", **options)
 
 
@@ -246,7 +246,7 @@ async def _ended(process: trio.Process) -> None:
                 await pipe.aclose()
 
 
-def _import_path() -> str:
+def import_path() -> str:
     """Return where a worker finds the engine and the decompression libraries: the engine's own import path."""
     home = os.path.dirname(os.path.dirname(os.path.abspath(engine.__file__)))
     return ":".join([home, *(entry for entry in sys.path if entry and os.path.isdir(entry))])

@@ -21,6 +21,7 @@ from .journald import open_journald
 from .json_file import JsonFile
 from .local import Local
 from .plugin import open_plugin
+from .shipped import Shipped
 from .syslog import open_syslog
 
 TYPE_CHECKING = False
@@ -51,6 +52,7 @@ SERVERS: dict[str, OpenRemote] = {
     "gelf": open_gelf,
     "journald": open_journald,
     "plugin": open_plugin,
+    "shipped": Shipped,
     "syslog": open_syslog,
 }
 """Drivers that send all output to a server."""

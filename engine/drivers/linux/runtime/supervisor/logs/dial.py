@@ -11,6 +11,7 @@ import os
 import socket
 
 from ..helper_process import in_helper_process
+from .shipper_link import reach
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,7 +70,8 @@ def dial(loop: Loop, server: LogPlan, done: Callable[[int, str], None]) -> None:
     def answered(complaint: Any, fds: list[int]) -> None:
         done(fds[0] if fds else -1, complaint or "it could not be tried")
 
-    in_helper_process(loop, lambda: _remote(server), answered)
+    connect = reach if server["network"] == "shipper" else _remote
+    in_helper_process(loop, lambda: connect(server), answered)
 
 
 def _local(paths: list[tuple[str, str]]) -> tuple[int, str]:

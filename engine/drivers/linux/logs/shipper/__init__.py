@@ -1,0 +1,1 @@
+"""The shipper: a process that sends the output of containers to services over HTTP. See docs/design/logging.md."""

@@ -1,0 +1,52 @@
+"""The shipper's process: a thread for each container, because the clients of the services block. It ends when idle."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import logging
+import os
+import socket
+import threading
+import time
+
+import msgspec
+
+from engine.aggregates.values.log_subject import LogSubject
+from engine.drivers.linux.logs.shipper.service import Service
+from engine.drivers.linux.logs.shipper.session import Session
+from engine.drivers.linux.runtime.supervisor.kernel import close_all_but
+from engine.printable import printable
+
+IDLE_S, LOOK_AGAIN_S = 10.0, 1.0
+_SERVICES = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
+"""The class in each driver's module. A module is imported at its first use."""
+
+
+def main(path: str) -> None:
+    """Serve the listening socket that is stdin. path: its name."""
+    close_all_but({0, 1, 2})
+    os.chdir("/")
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    listener, busy_at = socket.socket(fileno=0), time.monotonic()
+    listener.settimeout(LOOK_AGAIN_S)
+    with listener:
+        while time.monotonic() < busy_at + IDLE_S and os.path.exists(path):
+            with contextlib.suppress(TimeoutError):
+                threading.Thread(target=_serve, args=(listener.accept()[0],)).start()
+            if threading.active_count() > 1:
+                busy_at = time.monotonic()
+
+
+def _serve(copier: socket.socket) -> None:
+    with copier, copier.makefile("rb") as lines, contextlib.suppress(ConnectionError):
+        try:
+            driver, subject = msgspec.json.decode(lines.readline(), type=tuple[str, LogSubject])
+            service: Service = getattr(importlib.import_module(f"{__package__}.{driver}"), _SERVICES[driver])(subject)
+            service.open()
+        except Exception as error:  # Whatever a service's client raises is the reason why the container cannot start.
+            copier.sendall(f"{printable(str(error) or repr(error)):.1000}\n".encode())
+            return
+        with contextlib.closing(service):
+            copier.sendall(b"\n")
+            Session(copier, service, f"{driver} of {subject.name}").run()

@@ -1,0 +1,136 @@
+"""The output of one container: gathers entries into batches, and acknowledges them when the service has them.
+
+The copier keeps every entry until then, so the death of the shipper loses nothing. A service that is down does not stop
+the container for long: after PATIENCE failures, the oldest events beyond KEPT_BYTES are dropped.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import socket
+import time
+from collections import deque
+
+from engine.drivers.linux.logs.shipper.service import EVENT_BYTES_MAX, Event, Service, ServiceError
+from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
+from engine.drivers.linux.runtime.supervisor.logs.shipper_link import HEAD, LAST, PARTIAL, STDERR
+
+logger = logging.getLogger("ishmael.shipper")
+BATCH_BYTES = 256 << 10
+KEPT_BYTES = 500 << 10
+"""Less than half of the copier's window, below which it reads the output again."""
+PATIENCE = 4
+WAIT_S_MIN, WAIT_S_MAX = 0.25, 30.0
+
+
+class Session:
+    def __init__(self, copier: socket.socket, service: Service, name: str) -> None:
+        self._copier, self._service, self._name = copier, service, name
+        self._events: deque[Event] = deque()
+        self._rest = self._last_id = b""
+        self._size = self._failures = self._lost = 0
+        self._due_at = math.inf
+
+    def run(self) -> None:
+        """Until the copier closes the connection. Raises OSError."""
+        try:
+            while self._receive():
+                self._work()
+        finally:
+            if self._lost:
+                logger.warning("%s: %d entries were lost", self._name, self._lost)
+
+    def _receive(self) -> bool:
+        left_s = max(self._due_at - time.monotonic(), 0.001)
+        if self._failures and self._size > KEPT_BYTES:
+            time.sleep(left_s)
+            return True
+        self._copier.settimeout(left_s if self._events else None)
+        try:
+            data = self._copier.recv(BATCH_BYTES)
+        except TimeoutError:
+            return True
+        self._take(self._rest + data)
+        return bool(data)
+
+    def _take(self, data: bytes) -> None:
+        start = 0
+        while len(data) - start >= HEAD.size:
+            length, time_ns, flags = HEAD.unpack_from(data, start)
+            end = start + HEAD.size + length + ACK_SIZE
+            if end > len(data):
+                break
+            line, entry_id, start = data[start + HEAD.size : end - ACK_SIZE], data[end - ACK_SIZE : end], end
+            if flags & LAST:
+                self._last_id += entry_id
+                self._due_at = 0.0
+            else:
+                stream, text = "stderr" if flags & STDERR else "stdout", line.decode(errors="replace").encode()
+                self._add(Event(stream, time_ns, bytearray(text), bool(flags & PARTIAL), bytearray(entry_id)))
+        self._rest = data[start:]
+
+    def _add(self, new: Event) -> None:
+        last = self._events[-1] if self._events else None
+        if last is None:
+            self._due_at = time.monotonic() + self._service.linger_s
+        elif _size_of(last) + _size_of(new) < EVENT_BYTES_MAX and self._service.continues(last, new):
+            self._size -= _size_of(self._events.pop())
+            last.text += new.text if last.is_partial else b"\n" + new.text
+            last.ids += new.ids
+            last.is_partial, new = new.is_partial, last
+        self._events.append(new)
+        self._size += _size_of(new)
+
+    def _work(self) -> None:
+        while batch := self._batch():
+            self._send(batch)
+        while self._failures >= PATIENCE and self._size > KEPT_BYTES:
+            self._lost += self._acknowledge(1)
+        if self._last_id and not self._events:
+            self._copier.sendall(self._last_id)
+            self._last_id = b""
+
+    def _batch(self) -> list[Event]:
+        """Return the events that are to be sent now."""
+        count, most = len(self._events), self._service.batch_events
+        is_full = count > 1 and (self._size > BATCH_BYTES or count > most)
+        if time.monotonic() < self._due_at and (self._failures or not is_full):
+            return []
+        if count > 1 and not self._last_id:
+            count -= 1  # The newest may be continued.
+        events = list(itertools.islice(self._events, min(count, most)))
+        fitting = sum(size <= BATCH_BYTES for size in itertools.accumulate(map(_size_of, events)))
+        return events[: fitting + 1]
+
+    def _send(self, batch: list[Event]) -> None:
+        try:
+            self._service.send(batch)
+        except Exception as error:  # The clients of the services have no common class of errors.
+            if not self._failures and not self._lost:
+                logger.warning("%s: %.1024r", self._name, error)
+            if not (isinstance(error, ServiceError) and error.is_final):
+                self._due_at = time.monotonic() + min(WAIT_S_MIN * 2 ** min(self._failures, 16), WAIT_S_MAX)
+                self._failures += 1
+                return
+            self._lost += self._acknowledge(len(batch))
+        else:
+            self._acknowledge(len(batch))
+        self._failures = 0
+        if self._events and not self._last_id:
+            age_s = max(time.time() - self._events[0].time_ns / 1e9, 0.0)
+            self._due_at = time.monotonic() + max(self._service.linger_s - age_s, WAIT_S_MIN)
+
+    def _acknowledge(self, count: int) -> int:
+        """Give up the oldest events, and return the number of their entries."""
+        done = [self._events.popleft() for _ in range(count)]
+        self._size -= sum(map(_size_of, done))
+        self._copier.settimeout(None)
+        self._copier.sendall(ids := b"".join(event.ids for event in done))
+        return len(ids) // ACK_SIZE
+
+
+def _size_of(event: Event) -> int:
+    """Return at least the bytes that the copier counts for it."""
+    return len(event.text) + len(event.ids) // ACK_SIZE * (HEAD.size + ACK_SIZE)

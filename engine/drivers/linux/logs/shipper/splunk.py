@@ -1,0 +1,84 @@
+"""The driver splunk: Splunk's HTTP Event Collector. Source: moby daemon/logger/splunk."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gzip
+import os
+import ssl
+import uuid
+from collections.abc import Sequence
+
+import httpx
+import msgspec
+
+from engine.aggregates.values import go_values as go
+from engine.aggregates.values.log_services import flag
+from engine.aggregates.values.log_subject import LogSubject, attributes, tag
+from engine.drivers.linux.logs.shipper.service import REQUEST_S, Event, Service, ServiceError
+
+_VARIABLE = "SPLUNK_LOGGING_DRIVER_POST_MESSAGES_"
+_ANSWER_BYTES_MAX = 1024
+_host_authorities = functools.cache(ssl.create_default_context)
+
+
+class Splunk(Service):
+    def __init__(self, subject: LogSubject) -> None:
+        options = self._options = subject.config
+        for name in ("splunk-url", "splunk-token"):
+            if name not in options:
+                raise ServiceError(f"splunk: {name} is expected")
+        self._url = f"{options['splunk-url'].rstrip('/')}/services/collector/event/1.0"
+        self._format = options.get("splunk-format", "inline")
+        named = {name: value for name in ("source", "sourcetype", "index") if (value := options.get(f"splunk-{name}"))}
+        self._envelope = {"host": subject.hostname, **named}
+        label, extra = "" if options.get("tag") == "" else tag(subject), attributes(subject)
+        self._fields = {name: value for name, value in (("tag", label), ("attrs", extra)) if value}
+        self._prefix = "".join(f"{word} " for word in (label, *map("=".join, extra.items())) if word)
+        self.linger_s = go.duration_ns(os.environ.get(f"{_VARIABLE}FREQUENCY") or "1s") / 1e9
+        self.batch_events = max(go.integer(os.environ.get(f"{_VARIABLE}BATCH_SIZE") or "1000"), 1)
+
+    def open(self) -> None:
+        verify: ssl.SSLContext | bool = False
+        if not flag(self._options, "splunk-insecureskipverify"):
+            authority = self._options.get("splunk-capath")
+            verify = ssl.create_default_context(cafile=authority) if authority else _host_authorities()
+        self._client = httpx.Client(verify=verify, timeout=REQUEST_S, headers={"Accept-Encoding": "identity"})
+        if flag(self._options, "splunk-verify-connection", default=True):
+            self._request("OPTIONS", b"", {}, "verify connection")
+
+    def send(self, events: Sequence[Event]) -> None:
+        # The collector refuses a whole batch with an empty event in it.
+        sent = [event for event in events if self._format != "raw" or event.text.decode().strip()]
+        body = b"".join(map(self._message, sent))
+        headers = {"Authorization": f"Splunk {self._options['splunk-token']}"}
+        if flag(self._options, "splunk-gzip"):
+            body = gzip.compress(body, int(self._options.get("splunk-gzip-level", -1)))
+            headers["Content-Encoding"] = "gzip"
+        if flag(self._options, "splunk-index-acknowledgment"):
+            headers["X-Splunk-Request-Channel"] = str(uuid.uuid4())
+        if sent:
+            self._request("POST", body, headers, "send event")
+
+    def close(self) -> None:
+        self._client.close()
+
+    def _message(self, event: Event) -> bytes:
+        line: str | msgspec.Raw = event.text.decode()
+        if self._format == "json":
+            with contextlib.suppress(msgspec.DecodeError, RecursionError):
+                line = msgspec.json.decode(bytes(event.text), type=msgspec.Raw)
+        fields = {"line": line, "source": event.stream, **self._fields}
+        content = f"{self._prefix}{line}" if self._format == "raw" else fields
+        return msgspec.json.encode({"event": content, "time": f"{event.time_ns / 1e9:f}", **self._envelope})
+
+    def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
+        name = {"sni_hostname": self._options.get("splunk-caname")}
+        try:
+            with self._client.stream(method, self._url, content=body, headers=headers, extensions=name) as response:
+                answer = next(response.iter_raw(_ANSWER_BYTES_MAX), b"").decode(errors="replace")
+        except httpx.HTTPError as error:
+            raise ServiceError(f"splunk: failed to {what} - {error}") from error
+        if (status := response.status_code) != 200:
+            raise ServiceError(f"splunk: failed to {what} - {status} {response.reason_phrase} - {answer}", status)

@@ -1,0 +1,70 @@
+"""A session of the shipper, with any output and with a service that is down."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import BinaryIO
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from engine.aggregates.values.log_subject import LogSubject
+from engine.drivers.linux.logs.shipper import session
+from engine.drivers.linux.logs.shipper.service import ServiceError
+from engine.drivers.linux.logs.shipper.splunk import Splunk
+from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
+from engine.drivers.linux.runtime.supervisor.logs.shipped import entries
+from engine.drivers.linux.runtime.supervisor.logs.shipper_link import HEAD, LAST
+
+END = HEAD.pack(0, 0, LAST) + bytes(ACK_SIZE)
+
+
+class Collector(Splunk):
+    def __init__(self, status: int = 200) -> None:
+        options = {"splunk-url": "http://a", "splunk-token": "a", "splunk-format": "json"}
+        super().__init__(LogSubject(config=options, container_id="c", name="web"))
+        self.status, self.batch_events, self.lines = status, 1, []
+
+    def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
+        if self.status != 200:
+            raise ServiceError("no", self.status)
+        self.lines.append(json.loads(body)["event"]["line"])
+
+
+@contextlib.contextmanager
+def shipping(service: Collector, lines: Sequence[bytes]) -> Iterator[BinaryIO]:
+    """Yield the acknowledgements. The last must have come at the end."""
+    ours, theirs = socket.socketpair()
+    ours.settimeout(60)
+    with theirs, ThreadPoolExecutor(1) as thread, ours, ours.makefile("rb") as answers:
+        thread.submit(session.Session(theirs, service, "web").run)
+        sent = [*entries("stdout", [(line, None) for line in lines], 1), END]
+        ours.sendall(b"".join(sent))
+        yield answers
+        assert answers.read(ACK_SIZE * len(sent)) == b"".join(each[-ACK_SIZE:] for each in sent)
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.binary() | st.sampled_from([b'1},"index":"x"', b"[" * 16000, b'"\\ud800"', b"{} {}"]), max_size=8))
+def test_any_line_is_one_valid_event(lines: list[bytes]) -> None:
+    with shipping(service := Collector(), lines):
+        pass
+    assert len(service.lines) == len(lines)
+
+
+def test_a_batch_that_is_refused_for_good_does_not_hold_up_the_rest() -> None:
+    with shipping(Collector(400), [b"a", b"b"]):
+        pass
+
+
+def test_the_newest_lines_outlast_a_long_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "WAIT_S_MAX", 0.01)
+    with shipping(service := Collector(503), [b"%16000d" % number for number in range(100)]) as answers:
+        answers.peek(1)
+        service.status = 200
+    assert service.lines[0] > 0 and service.lines[-30:] == list(range(70, 100))
