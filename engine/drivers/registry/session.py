@@ -110,6 +110,8 @@ class Session:
         headers = {**given.meta, **ask.headers}
         scope = " ".join((f"repository:{ask.reference.path}:{ask.actions}", *ask.also))
         offered = self._challenges.get(endpoint.base, ())
+        if own is None:  # The registry may have stopped asking for a password, or ask only for some repositories.
+            offered = tuple(each for each in offered if each.scheme != "basic")
         for final in (False, True):
             authorization = await self.tokens.authorization(offered, scope, own, url) if offered else None
             if authorization is not None and not _same_origin(url, endpoint.base):

@@ -1,0 +1,30 @@
+"""What a session remembers of a registry's challenges."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+
+import pytest
+
+from engine.aggregates.values.reference import parse
+from engine.drivers.registry.policy import RegistryPolicy
+from engine.drivers.registry.session import Ask, Session
+from engine.errors import PortError
+from tests.support.plugins import Stub
+
+
+async def test_a_password_for_one_repository_does_not_lock_the_others() -> None:
+    stub = Stub(private=lambda _: b'HTTP/1.0 401 No\r\nWWW-Authenticate: Basic realm="a"\r\n\r\n', public=lambda _: {})
+    listener = socket.create_server(("127.0.0.1", 0))
+    address = f"127.0.0.1:{listener.getsockname()[1]}"
+
+    def ask(name: str) -> Ask:
+        path = f"http://{address}/{name}"
+        return Ask(reference=parse(f"{address}/{name}"), path=path, operation="push", credentials=None, method="POST")
+
+    with stub.serving(listener):
+        async with contextlib.aclosing(Session(RegistryPolicy())) as session, contextlib.AsyncExitStack() as stack:
+            with pytest.raises(PortError, match="no basic auth credentials"):
+                await session.open(stack, ask("private"))
+            assert (await session.open(stack, ask("public"))).status_code == 200
