@@ -4,9 +4,9 @@ Owns: reading and writing messages, which a class describes in one line, `FIELDS
 deterministic encoder, so that an operation has the same digest as in BuildKit. Does not know their meaning. Not for
 thousands of messages, for which the protobuf library is faster.
 
-FIELDS lists `name=number:type`. Types: s string, b bytes, i signed, u unsigned, t bool, an uppercase name another
-message of the same module; `*` repeated, `?` present even if it is zero (None if absent), `^` one of several of which
-one is set (Go writes it last), `{s,X}` a map with string keys. Source: protobuf.dev/programming-guides/encoding.
+FIELDS lists `name=number:type`. Types: s string, b bytes, i signed, u unsigned, f fixed64, t bool, an uppercase name
+another message of the same module; `*` repeated, `?` present even if it is zero (None if absent), `^` one of several of
+which one is set (Go writes it last), `{s,X}` a map with string keys. Source: protobuf.dev/programming-guides/encoding.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ ELEMENTS_MAX = 1_000_000
 Dockerfile of 10,000 steps has about 400,000."""
 
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
-_SCALARS = "sbiut"
+_SCALARS = "sbiutf"
+_WIRE_TYPES = {"i": _VARINT, "u": _VARINT, "t": _VARINT, "f": _FIXED64}
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +91,8 @@ def encode(message: Message) -> bytes:
 
 
 def _element(number: int, kind: str, value: Any) -> bytes:
+    if kind == "f":
+        return _varint(number << 3 | _FIXED64) + int.to_bytes(value, 8, "little")
     if kind in "iut":
         return _varint(number << 3) + _varint(int(value) & 0xFFFF_FFFF_FFFF_FFFF)
     body = encode(value) if kind == "m" else value.encode(errors="surrogateescape") if kind == "s" else value
@@ -134,7 +137,7 @@ def _decode(body: bytes, kind: type[M], budget: Budget, depth: int) -> M:
         field = by_number.get(number)
         if field is None:
             continue
-        if wire_type != (_VARINT if field.kind in "iut" and not field.mapped else _BYTES):
+        if wire_type != (_BYTES if field.mapped else _WIRE_TYPES.get(field.kind, _BYTES)):
             if field.repeated and field.kind in "iut" and isinstance(raw, bytes) and wire_type == _BYTES:
                 values.setdefault(field.name, []).extend(_scalar(field.kind, item) for item in _packed(raw, budget))
                 continue
@@ -163,6 +166,8 @@ def _value(field: _Field, raw: Any, budget: Budget, depth: int) -> Any:
 
 
 def _scalar(kind: str, raw: Any) -> Any:
+    if kind == "f":
+        return int.from_bytes(_text(raw), "little")
     if kind == "i":
         return raw - (1 << 64) if raw >> 63 else raw
     if kind == "t":

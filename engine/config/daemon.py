@@ -60,7 +60,7 @@ class Webhook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     none."""
 
     name: Annotated[str, msgspec.Meta(pattern=r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,99}\Z")]
-    url: Annotated[str, msgspec.Meta(pattern=r"^https?://\S+\Z")]
+    url: Annotated[str, msgspec.Meta(pattern=r"^(https?://|file:///)[^\s\x00]+\Z")]
     filters: Mapping[str, tuple[str, ...]] = {}
     secret: str = ""
 

@@ -164,12 +164,12 @@ def server(methods: Mapping[str, Method], translate: Callable[[Exception], Statu
 class Caller:
     """The client's side of a connection."""
 
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
+    def __init__(self, connection: Connection, scheme: str = "http", authority: str = "localhost") -> None:
+        self.connection, self._scheme, self._authority = connection, scheme, authority
 
     def open(self, method: str, metadata: Headers = ()) -> Stream:
         """Start a call and let the caller send its messages. Raises Gone."""
-        head = ((":method", "POST"), (":scheme", "http"), (":path", method), (":authority", "localhost"))
+        head = ((":method", "POST"), (":scheme", self._scheme), (":path", method), (":authority", self._authority))
         return self.connection.open((*head, *_HEAD, ("te", "trailers"), ("user-agent", "ishmael"), *metadata))
 
     async def call(self, method: str, request: bytes, metadata: Headers = ()) -> bytes:

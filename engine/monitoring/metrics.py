@@ -48,6 +48,11 @@ class Metrics(Collector):
         self._commits = prometheus.Histogram(
             "ishmael_log_commit_seconds", "Duration of commits", buckets=COMMIT_BUCKETS_S, registry=registry
         )
+        self._probe_starts = prometheus.Histogram(
+            "engine_daemon_health_check_start_duration_seconds",
+            "Duration of starts of health checks",
+            registry=registry,
+        )
         self._events = prometheus.Counter("ishmael_log_events", "Appended events", ["name"], registry=registry)
         for event in (event for decider in ALL_DECIDERS for event in decider.events):
             self._events.labels(event.NAME)  # `increase` misses the event with which a series begins
@@ -57,7 +62,8 @@ class Metrics(Collector):
 
     def observe(self, app: EngineApp, nursery: trio.Nursery) -> EngineApp:
         """Begin to count, and return the application that serves `/metrics` and `/health`."""
-        app.before_request(self._time_request)
+        app.before_request_funcs[None].append(self._time_request)  # The application may be serving already.
+        self._probes.start_observers.append(self._probe_starts.observe)
         self._context.application.commits.observers.append(self._commits.observe)
         nursery.start_soon(self._follow, self._context.application.position, name="metrics")
         served = EngineApp()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Mapping
 from functools import partial
 
@@ -13,8 +12,6 @@ from engine.api.http.app import Middleware
 from engine.bulkhead import run_forever
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext
-
-logger = logging.getLogger("ishmael.traces")
 
 
 async def start_webhooks(context: ReactorContext, nursery: trio.Nursery) -> None:
@@ -34,11 +31,10 @@ def start_tracing(
     url = environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or (base and f"{base}/v1/traces")
     if not url or environment.get("OTEL_SDK_DISABLED") == "true" or environment.get("OTEL_TRACES_EXPORTER") == "none":
         return ()
-    if environment.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", environment.get("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
-        logger.warning("no spans are sent: OTLP over gRPC is not implemented; use the collector's HTTP port")
-        return ()
     from engine.monitoring.traces import Tracer
 
-    tracer = Tracer(url, environment, context.clock, context.entropy)
+    tracer = Tracer(url, environment, context)
+    context.span_readers.append(tracer.pass_on)
+    run_forever(nursery, "traces of builds", tracer.follow_builds)
     run_forever(nursery, "traces", tracer.run)
     return (tracer,)

@@ -1,8 +1,8 @@
-"""One OpenTelemetry span for each request, sent with OTLP over HTTP as JSON (API-15).
+"""OpenTelemetry spans for requests, builds and their steps (API-15). Spans of build clients are passed on.
 
-A span continues the trace of the client's `traceparent`. Its attribute `ishmael.correlation` finds the request's
-events: `replay log --correlation ID`. OpenTelemetry's SDK is not used, because it sends from threads of its own with
-blocking calls. Sources: W3C Trace Context; opentelemetry-proto, docs/specification.md.
+A span continues the trace of the client's `traceparent`. Its attribute `ishmael.correlation` finds its events: `replay
+log --correlation ID`. OpenTelemetry's SDK is not used, because it sends from threads of its own with blocking calls.
+Source: W3C Trace Context.
 """
 
 from __future__ import annotations
@@ -11,96 +11,114 @@ import logging
 import re
 from collections import deque
 from collections.abc import Mapping
-from urllib.parse import unquote
 
-import httpx
-import msgspec
 import trio
+from msgspec.structs import replace
 from quart import Response
 
+from engine.aggregates import build
+from engine.aggregates.decider import Recorded
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
 from engine.api.http.versions import ENGINE_VERSION
-from engine.clock import Clock
-from engine.entropy import Entropy
+from engine.build.wire import encode
 from engine.errors import PortError
-from engine.monitoring.posting import post
+from engine.monitoring import otlp
+from engine.reactors.base import ReactorContext, follow_log
 
 logger = logging.getLogger("ishmael.traces")
-SPANS_MAX = 2048
-"""While the collector does not answer, older spans are dropped."""
+SPANS_MAX, BATCHES_MAX, BATCH_BYTES_MAX = 2048, 16, 1 << 20
+"""While the collector does not answer, older spans and older batches of clients are dropped."""
 BATCH_S, AGAIN_S = 1.0, 30.0
 _PARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
-_SERVER, _ERROR = 2, 2
 
 
 class Tracer:
     """A middleware; `run` sends its spans. environment: has OpenTelemetry's variables."""
 
-    def __init__(self, url: str, environment: Mapping[str, str], clock: Clock, entropy: Entropy) -> None:
-        self._url, self._clock, self._entropy = url, clock, entropy
-        self._headers = _pairs(environment.get("OTEL_EXPORTER_OTLP_HEADERS", ""))
+    def __init__(self, url: str, environment: Mapping[str, str], context: ReactorContext) -> None:
+        self._url, self._environment, self._context = url, environment, context
         service = {"service.name": environment.get("OTEL_SERVICE_NAME", "ishmaeld"), "service.version": ENGINE_VERSION}
-        self._resource = {"attributes": _attributes(service | _pairs(environment.get("OTEL_RESOURCE_ATTRIBUTES", "")))}
-        self._spans: deque[object] = deque(maxlen=SPANS_MAX)
+        named = otlp.pairs(environment.get("OTEL_RESOURCE_ATTRIBUTES", ""))
+        self._resource = otlp.Resource(attributes=otlp.attributes(service | named))
+        self._spans: deque[otlp.Span] = deque(maxlen=SPANS_MAX)
+        self._batches: deque[bytes] = deque(maxlen=BATCHES_MAX)
+        self._builds: dict[str, dict[str, otlp.Span]] = {}
+        """The open spans of each build, by the part of their step; its own is at ""."""
+
+    def _begin(self, name: str, trace_id: str, parent_id: bytes, at: int) -> otlp.Span:
+        token = self._context.entropy.token
+        trace = bytes.fromhex(trace_id) if re.fullmatch("[0-9a-f]{32}", trace_id) else token(16)
+        return otlp.Span(
+            trace_id=trace, span_id=token(8), parent_id=parent_id, name=name[:256], kind=otlp.INTERNAL, began_ns=at
+        )
+
+    def _end(self, span: otlp.Span, at: int, facts: Mapping[str, str | int], *, failed: bool = False) -> None:
+        status = otlp.FAILED if failed else None
+        self._spans.append(replace(span, ended_ns=at, attributes=otlp.attributes(facts), status=status))
 
     async def __call__(self, request: EngineRequest, route: Route) -> Response:
         parent = _PARENT.match(request.headers.get("traceparent", ""))
         if parent is not None and not int(parent[3], 16) & 1:
             return await route()  # the client does not record this trace
-        began, status = self._clock.now_ns(), 0
+        now_ns, correlation, status = self._context.clock.now_ns, request.state["correlation"], 0
         path = request.url_rule.rule if request.url_rule is not None else ""
+        name = f"{request.method} {path}" if path else "HTTP"
+        span = self._begin(name, correlation, bytes.fromhex(parent[2] if parent else ""), now_ns())
 
         def record() -> None:
             facts = {
                 "http.request.method": request.method[:16],
                 "http.route": path,
                 "http.response.status_code": status,
-                "ishmael.correlation": request.state["correlation"],
+                "ishmael.correlation": correlation,
             }
-            span = {
-                "traceId": parent[1] if parent else self._entropy.token(16).hex(),
-                "spanId": self._entropy.token(8).hex(),
-                "parentSpanId": parent[2] if parent else "",
-                "name": f"{request.method} {path}" if path else "HTTP",
-                "kind": _SERVER,
-                "startTimeUnixNano": str(began),
-                "endTimeUnixNano": str(self._clock.now_ns()),
-                "attributes": _attributes(facts),
-                "status": {"code": _ERROR} if status >= 500 else {},
-            }
-            self._spans.append(span)
+            self._end(replace(span, kind=otlp.SERVER), now_ns(), facts, failed=status >= 500)
 
         request.at_end(record)
         response = await route()
         status = response.status_code
         return response
 
+    async def follow_builds(self) -> None:
+        await follow_log(self._context, "traces", self._context.application.position, "build", handle=self._follow)
+
+    def _follow(self, recorded: Recorded) -> None:
+        event, facts = recorded.event, {"ishmael.correlation": recorded.cause.correlation}
+        if isinstance(event, build.BuildStarted):
+            self._builds[recorded.key] = {"": self._begin("build", recorded.cause.correlation, b"", event.at)}
+        if (spans := self._builds.get(recorded.key)) is None:
+            return
+        trace_id, parent_id = spans[""].trace_id.hex(), spans[""].span_id
+        match event:
+            case build.BuildStepStarted():
+                spans[event.part] = self._begin(event.name, trace_id, parent_id, event.at)
+            case build.BuildStepFailed() if event.part and event.part in spans:
+                self._end(spans.pop(event.part), event.at, facts, failed=True)
+            case build.BuildStepDone(step=step):
+                span = self._begin(step.name, trace_id, parent_id, event.at - step.duration_ns)
+                self._end(span, event.at, {**facts, "cached": int(event.found)})
+            case build.BuildFinished() | build.BuildFailed() | build.BuildCancelled():
+                failed = not isinstance(event, build.BuildFinished)
+                self._end(self._builds.pop(recorded.key)[""], event.at, facts, failed=failed)
+
+    def pass_on(self, request: bytes) -> None:
+        """Take an encoded export request of a client. It is not read, and is sent apart from other spans."""
+        if len(request) <= BATCH_BYTES_MAX:
+            self._batches.append(request)
+
     async def run(self) -> None:
         """Send spans until cancelled. A batch that the collector does not take is dropped."""
-        async with httpx.AsyncClient() as client:
-            while True:
-                await trio.sleep(BATCH_S)
-                if not self._spans:
-                    continue
-                scope = {"scope": {"name": "ishmael"}, "spans": list(self._spans)}
+        collector = otlp.Collector(self._url, self._environment)
+        while True:
+            await trio.sleep(BATCH_S)
+            if self._spans:
+                own = otlp.ResourceSpans(resource=self._resource, scopes=(otlp.ScopeSpans(spans=tuple(self._spans)),))
                 self._spans.clear()
-                body = msgspec.json.encode({"resourceSpans": [{"resource": self._resource, "scopeSpans": [scope]}]})
-                try:
-                    await post(client, self._url, body, self._headers)
-                except PortError as error:
-                    logger.warning("spans were dropped: %s", error.message)
-                    await trio.sleep(AGAIN_S)
-
-
-def _pairs(text: str) -> dict[str, str]:
-    parts = (pair.partition("=") for pair in text.split(","))
-    return {key.strip(): unquote(value.strip()) for key, _, value in parts if value}
-
-
-def _attributes(values: Mapping[str, object]) -> list[object]:
-    return [
-        {"key": key, "value": {"intValue" if isinstance(value, int) else "stringValue": str(value)}}
-        for key, value in values.items()
-        if value
-    ]
+                self._batches.appendleft(await trio.to_thread.run_sync(encode, otlp.ExportRequest(resources=(own,))))
+            try:
+                for _ in range(len(self._batches)):
+                    await collector.export(self._batches.popleft())
+            except PortError as error:
+                logger.warning("spans were dropped: %s", error.message)
+                await trio.sleep(AGAIN_S)

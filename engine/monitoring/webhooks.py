@@ -1,4 +1,4 @@
-"""Sends the messages of `/events` to a URL: in order, in batches, and at least once (WIN-18).
+"""Sends the messages of `/events` to a URL or a file: in order, in batches, and at least once (WIN-18).
 
 A webhook is the reader of a named cursor. The cursor moves after the receiver has answered, so neither its outage nor a
 crash of the engine loses a message.
@@ -7,6 +7,8 @@ crash of the engine loses a message.
 from __future__ import annotations
 
 import hmac
+import os
+from collections.abc import Sequence
 from functools import partial
 
 import httpx
@@ -19,6 +21,7 @@ from engine.api.filters import Filters
 from engine.api.http.versions import API_VERSION_MAX
 from engine.api.shapes import events as shapes
 from engine.config.daemon import Webhook
+from engine.errors import PortError
 from engine.monitoring.posting import post
 from engine.reactors.base import ReactorContext
 from engine.reactors.tasks import retry_until_done
@@ -49,9 +52,28 @@ async def deliver(context: ReactorContext, hook: Webhook) -> None:
                 await trio.lowlevel.checkpoint()
                 continue
             batch = [{**shapes.message(each, API_VERSION_MAX), "cursor": each.cursor} for each in wanted]
-            body = msgspec.json.encode(batch)
-            signature = hmac.new(hook.secret.encode(), body, "sha256").hexdigest()
-            headers = {"X-Hub-Signature-256": f"sha256={signature}"} if hook.secret else {}
-            await retry_until_done(partial(post, client, hook.url, body, headers), f"webhook {hook.name}")
+            await retry_until_done(partial(_send, client, hook, batch), f"webhook {hook.name}")
             await context.report_with_retry(NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=after))
             await trio.sleep(BATCH_S)
+
+
+async def _send(client: httpx.AsyncClient, hook: Webhook, batch: Sequence[object]) -> None:
+    if hook.url.startswith("file://"):
+        lines = msgspec.json.Encoder().encode_lines(batch)
+        await trio.to_thread.run_sync(_append, hook.url.removeprefix("file://"), lines, abandon_on_cancel=True)
+        return
+    body = msgspec.json.encode(batch)
+    signature = hmac.new(hook.secret.encode(), body, "sha256").hexdigest()
+    await post(client, hook.url, body, {"X-Hub-Signature-256": f"sha256={signature}"} if hook.secret else {})
+
+
+def _append(path: str, lines: bytes) -> None:
+    """Open the file anew, because it may have been rotated. Blocks; raises PortError."""
+    try:
+        with open(os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600), "ab") as file:
+            is_torn = os.pread(file.fileno(), 1, max(file.tell() - 1, 0)) not in (b"", b"\n")
+            file.write(b"\n" + lines if is_torn else lines)
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise PortError("append", f"{path}: {error.strerror}", retriable=True) from error

@@ -47,6 +47,8 @@ class ReactorContext(msgspec.Struct, frozen=True, kw_only=True):
     host_profile: HostProfile
     config: DaemonConfig
     engine_id: str
+    span_readers: list[Callable[[bytes], None]] = []
+    """Get the OpenTelemetry spans that clients of builds send."""
 
     @property
     def pump(self) -> Pump:

@@ -9,7 +9,13 @@ import re
 from collections.abc import Iterator
 
 import pytest
+import trio
 
+from engine.build.wire import decode
+from engine.errors import PortError
+from engine.http2 import grpc
+from engine.http2.connection import Connection
+from engine.monitoring import otlp
 from tests.support.engine import ROOT, Engine
 from tests.support.plugins import Stub, connected, exchange, socket_beside
 
@@ -27,8 +33,9 @@ class Traced(Engine):
 @pytest.fixture(scope="module")
 def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     config = tmp_path_factory.mktemp("monitoring") / "daemon.json"
-    config.write_text(json.dumps({"metrics-addr": ":9323", "webhooks": [HOOK], "debug": True}))
     with contextlib.closing(Traced(f"--config-file={config}")) as engine:
+        hooks = [HOOK, {"name": "file", "url": f"file://{engine.root}/events", "filters": HOOK["filters"]}]
+        config.write_text(json.dumps({"metrics-addr": ":9323", "webhooks": hooks, "debug": True}))
         listener = socket_beside(engine)
         listener.bind(("127.0.0.1", 4318))
         with RECEIVER.serving(listener):
@@ -54,7 +61,13 @@ def test_metrics_count_what_happened_and_the_dashboard_uses_them(engine: Engine)
     ):
         engine.wait_for(lambda: line in scraped(engine))
     text = scraped(engine)
-    for name in ("daemon_events_total", "health_checks_failed_total", "commit_seconds_count", "triggered_total"):
+    for name in (
+        "daemon_events_total",
+        "health_checks_failed_total",
+        "commit_seconds_count",
+        "triggered_total",
+        "start_duration_seconds_count",
+    ):
         assert re.search(rf"{name} [1-9]", text), name
     used = re.findall(r"(?:ishmael|engine|process)_\w+", (ROOT / "deploy/grafana.json").read_text())
     assert [name for name in used if f"\n{name}" not in text] == []
@@ -76,17 +89,48 @@ def test_debug_pages_show_tasks_and_memory(engine: Engine) -> None:
     assert engine.request("GET", "/debug/pprof/heap")[0] == 501
 
 
+def spans() -> list[otlp.Span]:
+    sources = [source for each in RECEIVER.asked("traces") for source in decode(each, otlp.ExportRequest).resources]
+    return [span for source in sources for scope in source.scopes for span in scope.spans]
+
+
+def test_a_build_has_a_span_for_each_step(engine: Engine) -> None:
+    """API-15."""
+    engine.cli("build", "-", data="FROM busybox\nRUN echo traced\nRUN exit 7\n", check=False)
+    (failed,) = engine.wait_for(lambda: [each for each in spans() if "exit 7" in each.name])
+    (done,) = (each for each in spans() if "echo traced" in each.name)
+    (build,) = engine.wait_for(lambda: [each for each in spans() if each.span_id == done.parent_id == failed.parent_id])
+    assert (done.status, failed.status, build.status) == (None, otlp.FAILED, otlp.FAILED)
+
+
+async def test_spans_can_be_sent_by_grpc() -> None:
+    taken = []
+
+    async def export(call: grpc.Call) -> bytes:
+        taken.append((await call.messages.one(), call.metadata["key"]))
+        return b""
+
+    async def serve(stream: trio.SocketStream) -> None:
+        await Connection(stream, grpc.server({} if taken else {otlp.EXPORT: export}, pytest.fail)).run()
+
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    variables = {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc", "OTEL_EXPORTER_OTLP_TRACES_HEADERS": "Key=a%20b"}
+    collector = otlp.Collector(f"http://127.0.0.1:{listener.socket.getsockname()[1]}", variables)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(trio.serve_listeners, serve, [listener])
+        await collector.export(b"spans")
+        with pytest.raises(PortError, match="refused"):
+            await collector.export(b"spans")
+        nursery.cancel_scope.cancel()
+    assert taken == [(b"spans", "a b")]
+
+
 def test_a_request_continues_the_trace_of_its_client(engine: Engine) -> None:
     """API-15."""
     trace, parent = "ab" * 16, "cd" * 8
     engine.request("POST", "/containers/create", {"Image": "busybox"}, traceparent=f"00-{trace}-{parent}-01")
-
-    def spans() -> list[dict[str, str]]:
-        batches = [each["resourceSpans"][0]["scopeSpans"][0]["spans"] for each in RECEIVER.asked("traces")]
-        return [span for batch in batches for span in batch if span["traceId"] == trace]
-
-    (span,) = engine.wait_for(spans)
-    assert (span["name"], span["parentSpanId"]) == ("POST /containers/create", parent)
+    (span,) = engine.wait_for(lambda: [each for each in spans() if each.trace_id.hex() == trace])
+    assert (span.name, span.parent_id.hex()) == ("POST /containers/create", parent)
     assert "created as" in engine.replay("log", "--correlation", trace).stdout
 
 
@@ -115,5 +159,6 @@ def test_webhooks_and_cursors_lose_nothing_in_an_outage_and_a_crash(engine: Engi
     RECEIVER.methods["hook"] = take
     engine.start()
     engine.wait_for(lambda: taken[-2:] == ["one", "two"])
+    engine.wait_for(lambda: any('"ID":"two"' in file.read_text() for file in engine.root.glob("events")))
     assert unread()["Actor"]["ID"] == "two"
     assert [engine.request("DELETE", "/cursors/mine")[0] for _ in range(2)] == [204, 404]

@@ -8,11 +8,13 @@ moby/buildkit control/control.go.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import aclosing
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Rejected
 from engine.build import messages as m
@@ -72,9 +74,15 @@ class Control:
             f"{SERVICE}/Ping": self._ping,
             f"{CONTENT}/Info": self._builds.history.describe_blob,
             f"{CONTENT}/Read": self._builds.history.read_blob,
-            "/opentelemetry.proto.collector.trace.v1.TraceService/Export": _thrown_away,
+            "/opentelemetry.proto.collector.trace.v1.TraceService/Export": self._take_spans,
         }
         return grpc.server(methods, status_of)
+
+    async def _take_spans(self, call: Call) -> bytes:
+        request = await call.messages.one()
+        for read in self._builds.span_readers:
+            read(request)
+        return b""
 
     async def _until_begun(self, ref: str) -> None:
         """Wait until a build runs or has ended. Raises Status."""
@@ -128,6 +136,8 @@ class Control:
         because the client closes the session when it has the answer. A failed build answers at once, any other after
         LENDING_S at the latest."""
         request = await read_request(call, m.SolveRequest)
+        if trace := re.match("[0-9a-f]{2}-([0-9a-f]{32})-", call.metadata.get("traceparent", "")):
+            cause = replace(cause, correlation=trace[1])
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
         progress = self._progress[request.ref] = Progress()
@@ -221,12 +231,6 @@ class _Tunnel:
             return b"".join(decode(message, m.Data).data for message in batch)
         except (ValueError, Gone, Status) as error:
             raise trio.BrokenResourceError from error
-
-
-async def _thrown_away(call: Call) -> bytes:
-    """Read and discard the client's traces."""
-    await call.messages.one()
-    return b""
 
 
 def _usage(record: Record) -> m.UsageRecord:

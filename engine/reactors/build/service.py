@@ -64,7 +64,7 @@ class Builds:
         self.trees = trees
         self.content = Content(context.ports.blobs, context.ports.layers)
         self.registry, self.archives = context.ports.registry, context.ports.archives
-        self.clock = context.clock
+        self.clock, self.span_readers = context.clock, context.span_readers
         self.host = WirePlatform(
             os=host_platform.os, architecture=host_platform.architecture, variant=host_platform.variant
         )

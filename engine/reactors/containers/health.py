@@ -10,6 +10,7 @@ Source: moby daemon/health.go.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -103,6 +104,8 @@ class HealthReactor:
         self._streams = context.ports.streams
         self._processes = processes
         self.probes = self.failed_probes = 0
+        self.start_observers: list[Callable[[float], None]] = []
+        """Get the seconds that the start of each probe took."""
         self._codes: dict[str, int] = {}
         self._waiting: dict[str, trio.Event] = {}
         self._recent: dict[ContainerID, deque[HealthResult]] = {}
@@ -223,7 +226,10 @@ class HealthReactor:
         launch = ExecLaunch(exec_id=exec_id, container_id=state.container_id, process=process, stdio=Stdio())
 
         async def run() -> int:
+            began = trio.current_time()
             await self._runtime.execute(launch)
+            for observe in self.start_observers:
+                observe(trio.current_time() - began)
             await self._waiting[exec_id].wait()
             return self._codes[exec_id]
 

@@ -1,0 +1,128 @@
+"""OTLP for traces: its messages, and their export over HTTP or gRPC.
+
+Source: opentelemetry-proto, trace/v1/trace.proto and docs/specification.md.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from typing import ClassVar, cast
+from urllib.parse import unquote, urlsplit
+
+import httpx
+import trio
+
+from engine.build.wire import Message
+from engine.errors import PortError, ungrouped
+from engine.http2 import grpc
+from engine.http2.connection import ByteStream, Connection, Gone
+from engine.monitoring.posting import DEADLINE_S, post
+
+EXPORT = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
+INTERNAL, SERVER = 1, 2
+
+
+class Value(Message, frozen=True, kw_only=True):
+    FIELDS: ClassVar[str] = "text=1:s number=3:i"
+    text: str = ""
+    number: int = 0
+
+
+class Status(Message, frozen=True, kw_only=True):
+    FIELDS: ClassVar[str] = "code=3:u"
+    code: int = 0
+
+
+FAILED = Status(code=2)
+
+
+class Span(Message, frozen=True, kw_only=True):
+    """A list of attributes has the encoding of a map."""
+
+    FIELDS: ClassVar[str] = (
+        "trace_id=1:b span_id=2:b parent_id=4:b name=5:s kind=6:u began_ns=7:f ended_ns=8:f attributes=9:{s,Value}"
+        " status=15:Status"
+    )
+    trace_id: bytes = b""
+    span_id: bytes = b""
+    parent_id: bytes = b""
+    name: str = ""
+    kind: int = 0
+    began_ns: int = 0
+    ended_ns: int = 0
+    attributes: Mapping[str, Value] = {}
+    status: Status | None = None
+
+
+class ScopeSpans(Message, frozen=True, kw_only=True):
+    FIELDS: ClassVar[str] = "spans=2:*Span"
+    spans: tuple[Span, ...] = ()
+
+
+class Resource(Message, frozen=True, kw_only=True):
+    FIELDS: ClassVar[str] = "attributes=1:{s,Value}"
+    attributes: Mapping[str, Value] = {}
+
+
+class ResourceSpans(Message, frozen=True, kw_only=True):
+    FIELDS: ClassVar[str] = "resource=1:Resource scopes=2:*ScopeSpans"
+    resource: Resource | None = None
+    scopes: tuple[ScopeSpans, ...] = ()
+
+
+class ExportRequest(Message, frozen=True, kw_only=True):
+    FIELDS: ClassVar[str] = "resources=1:*ResourceSpans"
+    resources: tuple[ResourceSpans, ...] = ()
+
+
+def attributes(values: Mapping[str, str | int]) -> dict[str, Value]:
+    return {key: Value(number=it) if isinstance(it, int) else Value(text=it) for key, it in values.items() if it}
+
+
+def pairs(text: str) -> dict[str, str]:
+    """Parse `a=b,c=d` of a variable."""
+    parts = (pair.partition("=") for pair in text.split(","))
+    return {key.strip(): unquote(value.strip()) for key, _, value in parts if value}
+
+
+class Collector:
+    """environment: has OpenTelemetry's variables. Reads the certificates; raises OSError."""
+
+    def __init__(self, url: str, environment: Mapping[str, str]) -> None:
+        def setting(name: str) -> str:
+            return environment.get(
+                f"OTEL_EXPORTER_OTLP_TRACES_{name}", environment.get(f"OTEL_EXPORTER_OTLP_{name}", "")
+            )
+
+        self._url, self._headers, self._is_grpc = url, pairs(setting("HEADERS")), setting("PROTOCOL") == "grpc"
+        self._tls = ssl.create_default_context(cafile=setting("CERTIFICATE") or None)
+        if setting("CLIENT_CERTIFICATE"):
+            self._tls.load_cert_chain(setting("CLIENT_CERTIFICATE"), setting("CLIENT_KEY") or None, password="")
+
+    async def export(self, request: bytes) -> None:
+        """Send an encoded ExportRequest. Raises PortError."""
+        if not self._is_grpc:
+            async with httpx.AsyncClient(verify=self._tls) as client:
+                await post(client, self._url, request, {**self._headers, "Content-Type": "application/x-protobuf"})
+            return
+        try:
+            with trio.fail_after(DEADLINE_S), ungrouped():
+                await self._call(request)
+        except (OSError, ValueError, trio.TooSlowError) as error:
+            raise PortError("export", f"the receiver did not answer ({type(error).__name__})") from error
+
+    async def _call(self, request: bytes) -> None:
+        url = urlsplit(self._url)
+        is_secure = url.scheme == "https"
+        async with await trio.open_tcp_stream(url.hostname or "", url.port or (443 if is_secure else 4317)) as plain:
+            self._tls.set_alpn_protocols(["h2"])
+            stream = trio.SSLStream(plain, self._tls, server_hostname=url.hostname) if is_secure else plain
+            caller = grpc.Caller(Connection(cast(ByteStream, stream)), url.scheme, url.netloc)
+            async with trio.open_nursery() as nursery:
+                await nursery.start(caller.connection.run)
+                try:
+                    await caller.call(EXPORT, request, tuple((key.lower(), it) for key, it in self._headers.items()))
+                except (grpc.Status, Gone) as error:
+                    raise PortError("export", f"the receiver refused: {error!s:.200}") from error
+                nursery.cancel_scope.cancel()
