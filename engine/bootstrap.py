@@ -79,6 +79,7 @@ logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
 """The time for requests in progress when the engine stops; streams that follow would not end by themselves."""
 SCRAPERS_MAX = 32
+_serve_metrics = partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX)
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -134,9 +135,8 @@ async def _serve(
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve_api, grace_s=GRACE_S, tls=tls), engine.app, sockets)
         if metrics:
-            await nursery.start(
-                partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX), engine.metrics_app, metrics
-            )
+            await nursery.start(_serve_metrics, engine.metrics_app(), metrics)
+        run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
         run_forever(nursery, "huge pages", process.use_huge_pages)
@@ -145,6 +145,11 @@ async def _serve(
         systemd.notify(systemd.STOPPING)
         engine.leave_clients_attached()
         nursery.cancel_scope.cancel()
+
+
+async def _serve_collectors(engine: Engine) -> None:
+    listener = await engine.until_plugin_collects()
+    await _serve_metrics(engine.metrics_app(), [listener])
 
 
 def _tls(config: DaemonConfig) -> TlsTerminator | None:

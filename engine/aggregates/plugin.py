@@ -19,12 +19,15 @@ from engine.aggregates.values.sealed import EncryptedValue
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
-    """One version of a plugin. tree: the id of its files. reference: where it was pulled from, "" if it was created."""
+    """One version of a plugin. tree: the id of its files. reference: where it was pulled from, "" if it was created.
+    service_id, task_id: of the swarm, if a task has installed it."""
 
     tree: str = ""
     reference: str = ""
     config: PluginConfig = PluginConfig()
     layers: tuple[Descriptor, ...] = ()
+    service_id: str = ""
+    task_id: str = ""
 
 
 class PluginCommand(Command, frozen=True, kw_only=True):

@@ -209,6 +209,10 @@ class BuildService(Protocol):
         ...
 
 
+PluginLogs = Callable[[ContainerState, LogQuery], Awaitable[AsyncGenerator[list[LogEntry], None] | None]]
+"""Reads a log from the container's log plugin; returns None if it has none that can be read."""
+
+
 class ManagedPlugins(Protocol):
     """The verbs of `docker plugin` (engine/reactors/plugins/service.py). word: a name or an id."""
 
@@ -364,6 +368,7 @@ class ApiContext:
     lasting: trio.Nursery
     """For work that continues when its client disconnects. It ends with the engine."""
     execs_ahead: ExecPreparation = dataclasses.field(default_factory=NoPreparation)
+    plugin_logs: PluginLogs | None = None
     recent_health: Callable[[ContainerState], Sequence[HealthResult]] = lambda state: state.health.log
     """The last probes of a container, including those that changed nothing."""
     host_routes: Callable[[], Sequence[str]] = tuple

@@ -279,7 +279,7 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
-    _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no diagnostic server"),
+    _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no gossip to diagnose; see network inspect -v"),
     _refuse("nri-opts", Kind.OBJECT, {}, "there are no NRI plugins", also=({"enable": False}, {"enable": "false"})),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
 )

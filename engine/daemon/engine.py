@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import cache, partial
 from pathlib import Path
 from typing import cast
 
@@ -67,8 +69,8 @@ class Engine:
     """Everything except listening. `async with Engine(config, drivers, ...).running() as engine:`"""
 
     app: EngineApp
-    metrics_app: EngineApp
-    """Only with `--metrics-addr`."""
+    metrics_app: Callable[[], EngineApp]
+    """Counting begins with the first call."""
     reactor_context: ReactorContext
     config: DaemonConfig
     """The current configuration; `reload` replaces it."""
@@ -107,6 +109,7 @@ class Engine:
             run_forever(nursery, "signs of life", chronicle.keep)
             yield self
             await self._reactors.swarm.stop()
+            await self._reactors.plugins.stop_if_unneeded()
             await chronicle.end()
 
     async def _serve_read_only(self, stack: AsyncExitStack, why: str) -> None:
@@ -138,11 +141,18 @@ class Engine:
         self.app = create_app(self._context)
         self._tracing = start_tracing(self.reactor_context, nursery, os.environ)
         self.app.middleware = self._tracing + await authorization(self.app, self._context, self.config)
-        if self.config.metrics_addr:
-            from engine.monitoring.metrics import Metrics
+        self.metrics_app = cache(partial(self._begin_metrics, nursery, trio.current_time() - self._began))
 
-            probes, took_s = self._reactors.containers.health, trio.current_time() - self._began
-            self.metrics_app = Metrics(self._context, self.reactor_context, probes, took_s).observe(self.app, nursery)
+    def _begin_metrics(self, nursery: trio.Nursery, recovery_s: float) -> EngineApp:
+        from engine.monitoring.metrics import Metrics
+
+        probes = self._reactors.containers.health
+        return Metrics(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery)
+
+    async def until_plugin_collects(self) -> socket.socket:
+        """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""
+        await self._reactors.plugins.collects.wait()
+        return self._drivers.plugin_files.metrics_listener()
 
     def _assemble(self, log: Application, views: Views, vault: Vault) -> None:
         self.reactor_context = ReactorContext(
@@ -284,6 +294,7 @@ class Engine:
             sizes=Sizes(drivers.rootfs, drivers.volumes, drivers.layers, reactor_context.views, nursery),
             lasting=nursery,
             execs_ahead=reactors.containers.execs,
+            plugin_logs=reactors.containers.log_plugins.read,
             recent_health=reactors.containers.health.recent,
             host_routes=lambda: reactors.networks.host_routes,
             current_routes=drivers.networks.host_subnets,

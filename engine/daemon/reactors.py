@@ -59,7 +59,9 @@ class Reactors:
         self.networks = NetworkService(context, network, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerService(context, network, self.mounts, self._other_ended)
-        support = TaskSupport(create=create, images=self.images, network=network, describe=describe_node)
+        support = TaskSupport(
+            create=create, images=self.images, network=network, plugins=self.plugins, describe=describe_node
+        )
         self.swarm = SwarmService(context, Path(context.config.data_root), context.ports.networks, support)
         self.in_order: tuple[Reactor, ...] = (
             self.images,

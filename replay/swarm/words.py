@@ -94,7 +94,8 @@ def _of_services(event: Event) -> str:
 
 def image_of(spec: ServiceSpec) -> str:
     """Return the image without the digest to which the CLI has pinned it."""
-    return spec.container.image.partition("@")[0]
+    plugin = spec.task_template.plugin_spec
+    return (plugin.remote if plugin is not None else spec.container.image).partition("@")[0]
 
 
 def _outline(spec: ServiceSpec) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
@@ -117,14 +118,19 @@ def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(eng
         assert started["Info"]["Config"] == {"level": "9"}
         assert engine.out("logs", "--tail=1", started["Info"]["ContainerID"]) == "30000"
         stub.methods["StartLogging"] = lambda it: open(it["File"]).close()
-        assert engine.out(*run).endswith("30000")
+        assert engine.out(run[0], "--name=bare", "--log-opt=cache-disabled=true", *run[1:]).endswith("30000")
+        assert "does not support reading" in refusal(engine, "logs", "bare")
+        stub.methods["Capabilities"] = lambda _: {"Cap": {"ReadLogs": True}}
+        kept = [len(entry).to_bytes(4) + entry for entry in got]
+        stub.methods["ReadLogs"] = lambda it: b"HTTP/1.0 200 OK\r\n\r\n" + b"".join(kept[-it["Config"]["Tail"] :])
+        assert engine.out("logs", "--tail=5000", "bare").split("\n") == [str(each) for each in range(25001, 30001)]
         stub.methods["StartLogging"] = lambda _: {"Err": "no such level"}
         assert "failed to initialize logging driver: LogDriver.StartLogging: no such level" in refusal(engine, *run)
         engine.wait_for(lambda: len(stub.asked("StopLogging")) == 3, 60)
     assert os.listdir(engine.exec_root / "plugins/pipes") == []
 
 
-def shelf(folder: Path, version: str) -> str:
+def shelf(folder: Path, version: str, out: str = "/nowhere") -> str:
     """Write a plugin that runs with the host's Python."""
     rootfs = folder / version / "rootfs"
     (rootfs / "bin").mkdir(parents=True)
@@ -135,15 +141,16 @@ def shelf(folder: Path, version: str) -> str:
         (rootfs / name).symlink_to(f"usr/{name}")
     shutil.copy(shelf_plugin.__file__, rootfs / "shelf.py")
     (rootfs / "version").write_text(version)
+    kinds = ("volumedriver", "logdriver", "metricscollector")
     config = {
         "entrypoint": ["/usr/bin/python3", "-S", "/shelf.py"],
-        "interface": {"socket": "shelf.sock", "types": ["docker.volumedriver/1.0", "docker.logdriver/1.0"]},
+        "interface": {"socket": "shelf.sock", "types": [f"docker.{kind}/1.0" for kind in kinds]},
         "linux": {"capabilities": ["CAP_SYS_ADMIN"]},
         "propagatedMount": "/shelf",
         "env": [{"name": "GREETING", "value": "hello", "settable": ["value"]}, {"name": "FIXED", "value": "1"}],
         "mounts": [
             {"source": "/usr", "destination": "/usr", "type": "bind", "options": ["rbind", "ro"]},
-            {"name": "out", "source": "/nowhere", "destination": "/out", "type": "bind", "settable": ["source"]},
+            {"name": "out", "source": out, "destination": "/out", "type": "bind", "settable": ["source"]},
         ],
     }
     (folder / version / "config.json").write_text(json.dumps(config))
@@ -151,7 +158,7 @@ def shelf(folder: Path, version: str) -> str:
 
 
 def test_the_life_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
-    """PLG-03, PLG-04, PLG-05, PLG-06, PLG-07, PLG-11."""
+    """PLG-03, PLG-04, PLG-05, PLG-06, PLG-07, PLG-10, PLG-11."""
 
     def hello(volume: str) -> str:
         drivers = ("--log-driver=shelf", "--volume-driver=shelf")
@@ -159,6 +166,9 @@ def test_the_life_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
 
     def born() -> str:
         return engine.json("/volumes/one").get("Status", {}).get("born")
+
+    def scrapes() -> int:
+        return sum(file.read_text().count("\nengine_daemon_engine_info") for file in tmp_path.glob("metrics"))
 
     with registry_beside(engine, tmp_path / "registry") as registry:
         remote = f"{registry.address}/shelf"
@@ -181,15 +191,18 @@ def test_the_life_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
             assert "is in use" in refusal(engine, "plugin", "disable", "shelf")
 
             first = born()
+            engine.wait_for(scrapes)
             engine.kill()
             engine.start()
             assert born() == first
+            engine.wait_for(lambda: scrapes() == 2)
             refusal(engine, "volume", "create", "-d", "shelf", "poison")
             engine.wait_for(lambda: born() not in (first, None))
             assert hello("one") == "open-sesame v1"
 
             clear(engine)
             engine.cli("plugin", "disable", "shelf")
+            assert (tmp_path / "collected").exists()
             engine.cli("plugin", "upgrade", "--grant-all-permissions", "--skip-remote-check", "shelf", f"{remote}:v2")
             engine.cli("plugin", "enable", "shelf")
             assert hello("two") == "open-sesame v2"
@@ -204,6 +217,46 @@ def test_the_life_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
     assert "open-sesame" not in engine.replay("export").stdout
     assert os.listdir(engine.data_root / "plugins") == []
     assert str(engine.root) not in Path("/proc/self/mounts").read_text()
+
+
+def test_a_service_installs_upgrades_and_removes_a_plugin(engine: Engine, tmp_path: Path) -> None:
+    """SWM-25."""
+
+    def running() -> list[str]:
+        tasks = engine.json('/tasks?filters={"runtime":["plugin"]}')
+        return [each["Spec"]["PluginSpec"]["remote"][-2:] for each in tasks if each["Status"]["State"] == "running"]
+
+    engine.add_uplink()
+    with registry_beside(engine, tmp_path / "registry") as registry, contextlib.ExitStack() as stack:
+        remotes = [f"{registry.address}/shelf:{version}" for version in ("v1", "v2")]
+        for remote in remotes:
+            engine.cli("plugin", "create", remote, shelf(tmp_path, remote[-2:], str(tmp_path)))
+            engine.cli("plugin", "push", remote)
+            engine.cli("plugin", "rm", remote)
+        engine.cli("swarm", "init", "--advertise-addr=192.0.2.2")
+        stack.callback(engine.cli, "swarm", "leave", "--force")
+        granted = engine.json(f"/plugins/privileges?remote={remotes[0]}")
+        plugin = {"Name": "rack", "Remote": remotes[0], "Privileges": granted, "Env": ["KEY=open-sesame"]}
+        log = {"Name": "splunk", "Options": {"splunk-token": "open-sesame"}}
+        task = {"Runtime": "plugin", "PluginSpec": plugin, "RestartPolicy": {"Delay": 0}, "LogDriver": log}
+        engine.post("/services/create", {"Name": "racks", "TaskTemplate": task})
+        engine.wait_for(lambda: running() == ["v1"], 60)
+        first = engine.json("/plugins/rack/json")
+        assert "KEY=open-sesame" in first["Settings"]["Env"] and engine.json("/services") == []
+
+        service = engine.json("/services/racks")
+        assert service["Spec"]["TaskTemplate"]["LogDriver"] == log
+        service["Spec"]["TaskTemplate"]["PluginSpec"]["remote"] = remotes[1]
+        engine.post(f"/services/racks/update?version={service['Version']['Index']}", service["Spec"])
+        engine.wait_for(lambda: running() == ["v2"], 60)
+        engine.cli("plugin", "disable", "rack")
+        engine.wait_for(lambda: engine.json("/plugins/rack/json")["Enabled"], 60)
+        assert [(each["Id"], each["PluginReference"]) for each in engine.json("/plugins")] == [
+            (first["Id"], remotes[1])
+        ]
+        assert not any(b"open-sesame" in file.read_bytes() for file in engine.data_root.glob("cluster/events.db*"))
+        engine.cli("service", "rm", "racks")
+        engine.wait_for(lambda: os.listdir(engine.data_root / "plugins") == [], 60)
 
 
 def test_invalid_archives_of_plugins_leave_nothing(engine: Engine) -> None:

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.subnet import Pool
+from engine.drivers.linux.logs.local import LocalFormat
 from engine.drivers.linux.network.joining import configuration, identity
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.client import decode
@@ -104,3 +105,9 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
             assert identity(join, 1) and configuration(join, 1)
 
     trio.run(attach)
+
+
+@given(st.lists(st.binary() | st.integers(1, 20).map(lambda size: b"\x10" + b"\xff" * size + b"\x01")), st.binary())
+def test_any_log_of_a_plugin_is_entries_or_an_error(entries: list[bytes], rest: bytes) -> None:
+    with contextlib.suppress(PortError):
+        LocalFormat().plugin_entries(b"".join(len(each).to_bytes(4) + each for each in entries) + rest)

@@ -213,7 +213,8 @@ def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
         ({"EndpointSpec": {"Mode": "dnsrr", "Ports": [{"TargetPort": 1}]}}, "can't be used with dnsrr mode"),
         ({"ContainerSpec": {"Image": "a", "Hostname": "{{.Node.Name}}"}}, "can't evaluate field Name"),
         ({"ContainerSpec": {"Image": "a", "Hostname": '{{""' * 100_000}}, "unclosed action"),
-        ({"Runtime": "plugin"}, "not implemented"),
+        ({"Runtime": "attachment"}, "not implemented"),
+        ({"Runtime": "plugin"}, "mismatched Runtime"),
     ],
 )
 def test_a_bad_spec_is_refused(model: ModelSwarm, fields: dict, words: str) -> None:

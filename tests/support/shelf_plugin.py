@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import socketserver
 import subprocess
 from http.server import BaseHTTPRequestHandler
@@ -24,12 +25,19 @@ def answer(method: str, request: dict) -> dict:
         case "/LogDriver.StartLogging":
             with open(request["File"]) as pipe, open("/out/log", "a") as log:
                 subprocess.Popen(["/bin/cat"], stdin=pipe, stdout=log)
+        case "/MetricsCollector.StartMetrics":
+            with socket.socket(socket.AF_UNIX) as engine, open("/out/metrics", "ab") as file:
+                engine.connect("/run/docker/metrics.sock")
+                engine.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+                file.write(engine.makefile("rb").read())
+        case "/MetricsCollector.StopMetrics":
+            os.rename("/out/metrics", "/out/collected")
     return {}
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])) or "{}")
         if request.get("Name") == "poison":
             os._exit(1)
         self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer(self.path, request)).encode())

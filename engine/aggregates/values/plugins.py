@@ -186,6 +186,13 @@ def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConf
     )
 
 
+def with_settable(config: PluginConfig, names: Iterable[str]) -> PluginConfig:
+    """Let these variables be set, whether or not the configuration has them."""
+    known = {each.name: each for each in config.env}
+    known |= {name: replace(known.get(name, Variable(name)), settable=("value",)) for name in names}
+    return replace(config, env=tuple(known.values()))
+
+
 def _field(part: Setting) -> str:
     return "source" if isinstance(part, Mount) else "path" if isinstance(part, Device) else "value"
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.cluster import SECOND_NS
 from engine.aggregates.values.config import DriverConfig, HealthConfig, Mount, Ulimit, Value
+from engine.aggregates.values.reference import parse
 from engine.aggregates.values.sealed import EncryptedValue
 
 ServiceID = NewType("ServiceID", str)
@@ -200,10 +201,32 @@ class ServiceNetwork(Value, frozen=True, kw_only=True):
     driver_opts: Mapping[str, str] = {}
 
 
+class PluginPrivilege(Value, frozen=True, kw_only=True, rename="lower"):
+    name: str = ""
+    description: str = ""
+    value: tuple[str, ...] = ()
+
+
+class PluginSpec(Value, frozen=True, kw_only=True, rename="lower"):
+    """What a task of the runtime `plugin` installs. remote: its reference in a registry."""
+
+    name: str = ""
+    remote: str = ""
+    privileges: tuple[PluginPrivilege, ...] = ()
+    disabled: bool = False
+    env: tuple[str, ...] = ()
+
+    @property
+    def local_name(self) -> str:
+        """Raises Rejected(INVALID)."""
+        return replace(parse(self.name or self.remote), digest="").with_default_tag().familiar
+
+
 class TaskSpec(Value, frozen=True, kw_only=True):
     """force_update: a counter whose change replaces all tasks."""
 
     container_spec: ContainerSpec = ContainerSpec()
+    plugin_spec: PluginSpec | None = None
     resources: Requirements | None = None
     restart_policy: TaskRestartPolicy | None = None
     placement: Placement | None = None
@@ -331,24 +354,46 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
     def needs_ingress(self) -> bool:
         return any(port.is_ingress for port in self.endpoint.ports)
 
+    @property
+    def env(self) -> tuple[str, ...]:
+        return (self.task_template.plugin_spec or self.container).env
+
+    @property
+    def log_options(self) -> Mapping[str, str]:
+        return (self.task_template.log_driver or DriverConfig()).options or {}
+
+    def with_env(self, env: tuple[str, ...]) -> ServiceSpec:
+        if (plugin := self.task_template.plugin_spec) is None:
+            return self.with_container(replace(self.container, env=env))
+        return replace(self, task_template=replace(self.task_template, plugin_spec=replace(plugin, env=env)))
+
+    def with_log_options(self, options: Mapping[str, str]) -> ServiceSpec:
+        driver = replace(self.task_template.log_driver or DriverConfig(), options=options)
+        return replace(self, task_template=replace(self.task_template, log_driver=driver))
+
     def with_container(self, container: ContainerSpec) -> ServiceSpec:
         return replace(self, task_template=replace(self.task_template, container_spec=container))
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A spec as the log has it. env: the environment, a JSON list. Revisions of a service with equal environments share
-    one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry."""
+    one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry. log_secrets:
+    the secret options of the log driver, a JSON object, shared like `env`."""
 
     spec: ServiceSpec
     env: EncryptedValue | None = None
     auth: EncryptedValue | None = None
+    log_secrets: EncryptedValue | None = None
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ServiceSpec:
-        """Return the spec with its environment."""
-        if self.env is None:
-            return self.spec
-        env = msgspec.json.decode(decrypt(self.env), type=tuple[str, ...])
-        return self.spec.with_container(replace(self.spec.container, env=env))
+        """Return the spec with its environment and its secret options."""
+        spec = self.spec
+        if self.env is not None:
+            spec = spec.with_env(msgspec.json.decode(decrypt(self.env), type=tuple[str, ...]))
+        if self.log_secrets is not None:
+            secrets = msgspec.json.decode(decrypt(self.log_secrets), type=dict[str, str])
+            spec = spec.with_log_options({**spec.log_options, **secrets})
+        return spec
 
 
 NetworkAddresses = Mapping[str, tuple[str, ...]]

@@ -15,6 +15,7 @@ from engine.aggregates.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
 from engine.aggregates.task import Phase, TaskState
 from engine.aggregates.values.cluster import ID_BYTES, new_id
+from engine.aggregates.values.sealed import EncryptedValue
 from engine.aggregates.values.service import Revision, ServiceID, ServiceSpec
 from engine.api.context import ApiContext, SwarmManager
 from engine.api.filters import Filters
@@ -28,6 +29,7 @@ from engine.planning.services.draft import Freshness
 from engine.planning.services.networks import NODE_NETWORKS
 from engine.planning.services.references import resolved_spec
 from engine.planning.services.specs import checked_spec
+from engine.printable import split_secrets
 
 DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)})
 PLANNED_S = 1.0
@@ -64,7 +66,7 @@ class ServiceOperations:
             and filters.prefix("name", service.name)
             and filters.prefix("id", service.id)
             and filters.exact("mode", service.spec.mode.name)
-            and filters.exact("runtime", "container")
+            and _has_runtime(filters, service)
             and matches_labels(filters.get("label"), service.spec.labels)
         ]
 
@@ -77,9 +79,7 @@ class ServiceOperations:
         named = {service.id: service for service in map(self.find, filters.get("service"))}
         found: list[tuple[TaskState, ServiceState]] = []
         for service in named.values() or views.services:
-            if not (
-                matches_labels(filters.get("label"), service.spec.labels) and filters.exact("runtime", "container")
-            ):
+            if not (matches_labels(filters.get("label"), service.spec.labels) and _has_runtime(filters, service)):
                 continue
             freshness = Freshness(views, service) if "_up-to-date" in filters else None
             found += (
@@ -155,11 +155,22 @@ class ServiceOperations:
         return resolved_spec(self._views, spec, service_id)
 
     def _sealed(self, spec: ServiceSpec, request: EngineRequest, earlier: Iterable[Revision] = ()) -> Revision:
-        manager, plain = self._manager, msgspec.json.encode(spec.container.env)
-        env = next((each.env for each in earlier if each.env and manager.open(each.env) == plain), None)
-        credentials = forgiven_credentials(request)
+        manager, credentials = self._manager, forgiven_credentials(request)
+        known = {manager.open(value): value for each in earlier for value in (each.env, each.log_secrets) if value}
+
+        def sealed(value: object) -> EncryptedValue | None:
+            plain = msgspec.json.encode(value, order="sorted")
+            return (known.get(plain) or manager.seal(plain)) if value else None
+
+        public, secret = split_secrets(spec.log_options)
         return Revision(
-            spec=spec.with_container(replace(spec.container, env=())),
-            env=env or (manager.seal(plain) if spec.container.env else None),
+            spec=(spec.with_log_options(public) if secret else spec).with_env(()),
+            env=sealed(spec.env),
+            log_secrets=sealed(secret),
             auth=manager.seal(msgspec.msgpack.encode(credentials)) if credentials and credentials.secret else None,
         )
+
+
+def _has_runtime(filters: Filters, service: ServiceState) -> bool:
+    """Services of plugins are listed only on request: the docker command expects a ContainerSpec."""
+    return (service.spec.task_template.runtime or "container") in (filters.get("runtime") or ("container",))

@@ -35,12 +35,10 @@ def blueprint(context: ApiContext) -> Blueprint:
         if state.status is Status.REMOVING:
             raise Rejected(Reason.CONFLICT, "can not get logs from container which is dead or marked for removal")
         log = readable_log(state, context.ports.folders.path(state.container_id))
-        if log is None:
-            raise Rejected(Reason.NOT_IMPLEMENTED, "configured logging driver does not support reading")
         render = LogRenderer(
             multiplexed=not state.config.tty, timestamps=query.flag("timestamps"), details=query.flag("details")
         )
-        chunks = reading(context, state, log, wanted, render)
+        chunks = reading(context, state, log, wanted, render) if log else _of_plugin(context, state, wanted, render)
         # The files are open before the headers are sent, so a client that then removes the container still gets its
         # log.
         await anext(chunks)
@@ -88,6 +86,20 @@ async def reading(
         async for chunk in batches:
             if chunk:
                 yield chunk
+
+
+async def _of_plugin(
+    context: ApiContext, state: ContainerState, query: LogQuery, render: LogRenderer
+) -> AsyncIterator[bytes]:
+    """Like `reading`, for a container without a file."""
+    batches = await context.plugin_logs(state, query) if context.plugin_logs is not None else None
+    if batches is None:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "configured logging driver does not support reading")
+    async with aclosing(batches):
+        yield b""
+        async for batch in batches:
+            if batch:
+                yield render(batch)
 
 
 async def backlog(

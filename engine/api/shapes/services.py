@@ -139,6 +139,8 @@ def _spec(spec: ServiceSpec) -> Shape:
     """With the fields that Go writes even if they are empty."""
     shape: Shape = {"Name": spec.name, "Labels": {}, **msgspec.to_builtins(spec)}
     shape["TaskTemplate"].setdefault("ForceUpdate", 0)
+    if spec.task_template.plugin_spec is not None:
+        shape["TaskTemplate"].pop("ContainerSpec", None)
     for name in shape.keys() & {"UpdateConfig", "RollbackConfig"}:
         shape[name] = {"Parallelism": 0, "MaxFailureRatio": 0, **shape[name]}
     return shape

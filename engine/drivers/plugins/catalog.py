@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import TYPE_CHECKING
 
 import trio
@@ -51,6 +51,14 @@ class HostPlugins:
             if error.retriable and not plugin.managed:
                 self._known.pop(name, None)  # it may come back at another address
             raise
+
+    async def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes, None]:
+        from engine.drivers.plugins import client
+
+        plugin = await self._activated(name, patient=False)
+        async with contextlib.aclosing(client.stream(plugin.address, self._tls.get(name), method, request)) as parts:
+            async for part in parts:
+                yield part
 
     def active(self, kind: str) -> tuple[str, ...]:
         return tuple(sorted({plugin.name for plugin in self._known.values() if kind in plugin.kinds}))

@@ -5,14 +5,16 @@ Each call has a connection of its own, so that a plugin that was restarted never
 
 from __future__ import annotations
 
+import contextlib
 import ssl
+from collections.abc import AsyncGenerator, AsyncIterator
 
 import httpcore
 import msgspec
 import trio
 
 from engine.aggregates.values.go_json import fold
-from engine.drivers.ports.plugins import A, PluginRefused
+from engine.drivers.ports.plugins import A, Answer, PluginRefused
 from engine.errors import Fault, PortError
 
 MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"
@@ -34,35 +36,61 @@ async def post(
     while True:
         try:
             with trio.fail_after(SLOW_CALL_S.get(method, CALL_S)):
-                return await _post_once(address, tls, method, body)
+                async with _posted(address, tls, method, body) as response:
+                    return response.status, await _body(method, response)
         except httpcore.ConnectError as error:
             if trio.current_time() >= deadline:
                 raise PortError(method, f"{method}: cannot connect to {address}: {error}", retriable=True) from error
         except trio.TooSlowError as error:
             raise PortError(method, f"{method}: context deadline exceeded") from error
         except _BROKEN as error:
-            raise PortError(method, f"{method}: {str(error)[:MESSAGE_LENGTH_MAX] or 'connection lost'}") from error
+            raise _lost(method, error) from error
         await trio.sleep(wait_s)
         wait_s = min(2 * wait_s, _WAIT_S_MAX)
 
 
-async def _post_once(address: str, tls: ssl.SSLContext | None, method: str, body: bytes) -> tuple[int, bytes]:
+async def stream(address: str, tls: ssl.SSLContext | None, method: str, request: object) -> AsyncGenerator[bytes, None]:
+    """Yield the body of a response as it comes. There is no deadline: the reader ends it. Raises PortError."""
+    try:
+        async with _posted(address, tls, method, msgspec.json.encode(request)) as response:
+            if response.status != 200:
+                decode(method, response.status, await _body(method, response), Answer)
+            async for part in response.aiter_stream():
+                yield part
+    except _BROKEN as error:
+        raise _lost(method, error) from error
+
+
+def _lost(method: str, error: Exception) -> PortError:
+    return PortError(method, f"{method}: {str(error)[:MESSAGE_LENGTH_MAX] or 'connection lost'}")
+
+
+@contextlib.asynccontextmanager
+async def _posted(
+    address: str, tls: ssl.SSLContext | None, method: str, body: bytes
+) -> AsyncIterator[httpcore.Response]:
     path = address.removeprefix("unix://") if address.startswith("unix://") else None
     url = f"{'http://plugin.moby.localhost' if path else address.rstrip('/')}/{method}"
     headers = [(b"Accept", MEDIA_TYPE), (b"Content-Type", MEDIA_TYPE)]
     async with httpcore.AsyncConnectionPool(uds=path, ssl_context=tls) as pool:
         async with pool.stream("POST", url, headers=headers, content=body) as response:
-            answer = bytearray()
-            async for part in response.aiter_stream():
-                answer += part
-                if len(answer) > ANSWER_BYTES_MAX:
-                    raise PortError(method, f"{method}: the response is longer than {ANSWER_BYTES_MAX} bytes")
-            return response.status, bytes(answer)
+            yield response
+
+
+async def _body(method: str, response: httpcore.Response) -> bytes:
+    answer = bytearray()
+    async for part in response.aiter_stream():
+        answer += part
+        if len(answer) > ANSWER_BYTES_MAX:
+            raise PortError(method, f"{method}: the response is longer than {ANSWER_BYTES_MAX} bytes")
+    return bytes(answer)
 
 
 def decode(method: str, status: int, body: bytes, wanted: type[A]) -> A:
     """Raises PortError for an error of the plugin: NOT_IMPLEMENTED if it does not have the method."""
     text = body.decode(errors="replace").strip()
+    if not text and wanted is Answer and status == 200:
+        return wanted()
     fault = Fault.NOT_IMPLEMENTED if status == 404 else Fault.SYSTEM
     try:
         answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, wanted), wanted)

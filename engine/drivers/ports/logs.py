@@ -56,3 +56,7 @@ class Logs(Protocol):
         Leave the loop with `contextlib.aclosing`, so that files are closed at once.
         """
         ...
+
+    def plugin_decoder(self) -> Callable[[bytes], list[LogEntry]]:
+        """Return a function that takes the parts of a log plugin's response in order, and raises PortError."""
+        ...

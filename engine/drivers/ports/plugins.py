@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeVar
 
@@ -11,7 +12,7 @@ import msgspec
 from engine.aggregates.values.descriptor import Descriptor
 from engine.errors import Fault, PortError
 
-NETWORK, IPAM = "networkdriver", "ipamdriver"
+NETWORK, IPAM, METRICS = "networkdriver", "ipamdriver", "metricscollector"
 AUTHORIZATION, VOLUME, LOG = "authz", "volumedriver", "logdriver"
 """Kinds of plugins, in lower case as in `docker.volumedriver/1.0`."""
 SOCKETS, PIPES = "/run/docker/plugins", "/run/docker/logging"
@@ -78,6 +79,10 @@ class Plugins(Protocol):
         """Call `VolumeDriver.Mount` or another method. A response with `Err` is raised. Only connecting is retried."""
         ...
 
+    def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes, None]:
+        """Call a method whose response is no JSON, and may have no end. Close the generator."""
+        ...
+
     def active(self, kind: str) -> tuple[str, ...]:
         """Return the names of the plugins of a kind that were found or registered."""
         ...
@@ -92,13 +97,15 @@ class Plugins(Protocol):
 
 
 class PluginFolders(msgspec.Struct, frozen=True, kw_only=True):
-    """Paths on the host. propagated: mounts that the plugin makes below it reach the host. output: its own log."""
+    """Paths on the host. propagated: mounts that the plugin makes below it reach the host. output: its own log.
+    metrics: has the engine's `metrics.sock`; a mount of the socket itself would not outlast the engine."""
 
     rootfs: str
     sockets: str
     pipes: str
     propagated: str
     output: str
+    metrics: str
 
 
 class PluginFiles(Protocol):
@@ -123,6 +130,10 @@ class PluginFiles(Protocol):
 
     async def release(self, folders: PluginFolders) -> None:
         """Undo `prepare`, with all that the plugin has mounted. Idempotent."""
+        ...
+
+    def metrics_listener(self) -> socket.socket:
+        """Return the socket in `PluginFolders.metrics`. The first call creates it."""
         ...
 
     async def listens(self, plugin: Plugin) -> bool: ...

@@ -66,6 +66,7 @@ def _task_settings(revision: Revision) -> object:
     return (
         replace(spec.task_template, placement=replace(spec.placement, constraints=())),
         revision.env,
+        revision.log_secrets,
         spec.endpoint.ports,
     )
 

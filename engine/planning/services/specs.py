@@ -24,6 +24,7 @@ from engine.aggregates.values.service import (
     Confinement,
     ContainerSpec,
     DNSConfig,
+    Empty,
     EndpointSpec,
     FileTarget,
     Placement,
@@ -71,8 +72,10 @@ def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     task, restart = spec.task_template, spec.task_template.restart_policy
     require(len(msgspec.msgpack.encode(spec)) <= SPEC_BYTES_MAX, f"a spec must be at most {SPEC_BYTES_MAX} bytes")
     check_dns_name(spec.name)
-    if task.runtime not in ("", "container"):
+    if task.runtime not in ("", "container", "plugin"):
         raise unsupported(f"services of the runtime {task.runtime}")
+    if task.runtime == "plugin" or task.plugin_spec is not None:
+        _check_plugin(spec)
     _check_resources(spec.resources)
     _check_placement(spec.placement)
     if restart is not None:
@@ -83,15 +86,15 @@ def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     require(not (spec.mode.is_job and spec.update_config), "Jobs may not have an update config")
     task = replace(
         task,
-        container_spec=_container(spec.container),
+        container_spec=spec.container if task.plugin_spec else _container(spec.container),
         restart_policy=restart,
         networks=task.networks or spec.networks,
-        runtime="container",
+        runtime=task.runtime or "container",
     )
     spec = replace(
         spec,
         task_template=task,
-        mode=_mode(spec.mode),
+        mode=ServiceMode(everywhere=Empty()) if task.plugin_spec else _mode(spec.mode),
         networks=(),
         update_config=spec.update_config and _update(spec.update_config),
         rollback_config=spec.rollback_config and _update(spec.rollback_config),
@@ -132,6 +135,15 @@ def _choice(word: str, allowed: Sequence[str], refusal: str) -> str:
     if word and word.lower() not in allowed:
         raise Rejected(Reason.INVALID, refusal.format(word))
     return word.lower() or allowed[0]
+
+
+def _check_plugin(spec: ServiceSpec) -> None:
+    task, plugin = spec.task_template, spec.task_template.plugin_spec
+    if plugin is None or task.runtime != "plugin" or spec.container != ContainerSpec():
+        raise Rejected(Reason.INVALID, "mismatched Runtime and *Spec fields")
+    require(replace(spec.mode, everywhere=None) == ServiceMode(), "plugins must use global mode")
+    require(not (task.networks or spec.networks or spec.endpoint.ports), "plugins can have neither networks nor ports")
+    require(plugin.remote and parse(plugin.remote) and plugin.local_name, "PluginSpec: remote must be provided")
 
 
 def _mode(mode: ServiceMode) -> ServiceMode:

@@ -12,6 +12,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.planning.containers import Request
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.images.service import Images
+from engine.reactors.plugins.service import PluginService
 
 ContainerMaker = Callable[[ContainerID, str, Request, Cause], Awaitable[object]]
 """Creates a container with this id and name, as `docker create` does. Raises Rejected and PortError."""
@@ -21,4 +22,5 @@ class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
     create: ContainerMaker
     images: Images
     network: ContainerNetwork
+    plugins: PluginService
     describe: Callable[[], NodeDescription]

@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
-from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.aggregates.values.log_subject import LogSubject
-from engine.drivers.ports.plugins import LOG, Answer
+from engine.aggregates.values.rfc3339 import fixed_time_of
+from engine.drivers.ports.logs import LogEntry, LogQuery
+from engine.drivers.ports.plugins import LOG, Answer, PluginRefused
 from engine.drivers.ports.runtime import LogSpec
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext
+from engine.reactors.containers.log_spec import log_spec
 from engine.reactors.tasks import KeyedTasks, log_failure
+
+_ZERO_TIME = "0001-01-01T00:00:00Z"
+
+
+class _Abilities(msgspec.Struct, frozen=True, rename="pascal"):
+    read_logs: bool = False
+
+
+class _Capabilities(Answer, frozen=True):
+    cap: _Abilities = _Abilities()
 
 
 class LogPlugins:
@@ -24,6 +38,7 @@ class LogPlugins:
 
     def __init__(self, context: ReactorContext) -> None:
         self._context = context
+        self._decoding = trio.CapacityLimiter(1)
         self._works: KeyedTasks
 
     def begin(self, nursery: trio.Nursery) -> None:
@@ -49,6 +64,32 @@ class LogPlugins:
             except PortError as error:
                 raise PortError("start", f"failed to initialize logging driver: {error.message}") from error
             yield replace(log, pipe=pipe)
+
+    async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
+        """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises PortError."""
+        if self._has_plugin(state):
+            plugins, name = self._context.ports.plugins, state.host.log_config.type
+            with suppress(PluginRefused):
+                if (await plugins.call(name, "LogDriver.Capabilities", {}, _Capabilities)).cap.read_logs:
+                    return self._batches(state, query)
+        return None
+
+    async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
+        context, decode = self._context, self._context.ports.logs.plugin_decoder()
+        log = log_spec(with_log_secrets(state, context.vault.open), env=context.env(state), folder="", hostname="")
+        since, until = (fixed_time_of(each) if each else _ZERO_TIME for each in (query.since_ns, query.until_ns))
+        config = {"Since": since, "Until": until, "Tail": query.tail, "Follow": query.follow and state.alive}
+        request, wanted = (
+            {"Info": _info(log.subject), "Config": config},
+            {"stdout": query.stdout, "stderr": query.stderr},
+        )
+        async with aclosing(context.ports.plugins.stream(log.driver, "LogDriver.ReadLogs", request)) as parts:
+            async for part in parts:
+                entries = await trio.to_thread.run_sync(decode, part, limiter=self._decoding)
+                timely = [each for each in entries if not query.until_ns or each.time <= until]
+                yield [each for each in timely if each.time >= since and wanted.get(each.stream)]
+                if len(timely) < len(entries):
+                    return
 
     def _has_plugin(self, state: ContainerState) -> bool:
         return state.host.log_config.type not in ("", "none", *self._context.host_profile.rules.log_drivers)

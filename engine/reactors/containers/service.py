@@ -38,6 +38,7 @@ class ContainerService:
         self.execs = ExecReactor(context, processes)
         self._names = network.names
         self._starts = Starts(context, network, processes)
+        self.log_plugins = self._starts.log_plugins
         freezes = Freezes(context)
         ends = Ends(context, network, freezes, self._exec_ended, handle_step_exit)
         self._lifecycle = Lifecycle(context, network, mounts, self._starts, freezes, ends)
@@ -51,7 +52,7 @@ class ContainerService:
         """Execute the effects that all containers require now, then follow the log from `after`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._names.follow, after, name="names")
-            self._starts.log_plugins.begin(nursery)
+            self.log_plugins.begin(nursery)
             for reactor in (self.execs, self._lifecycle, self.health, self._keys):
                 await nursery.start(reactor.run, after)
             task_status.started()

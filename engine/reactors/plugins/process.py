@@ -7,8 +7,10 @@ an exit cannot be taken for that of the next process.
 from __future__ import annotations
 
 import logging
+import os
 import shlex
 import signal
+from functools import partial
 
 import trio
 
@@ -18,12 +20,13 @@ from engine.aggregates.values.config import ContainerConfig, HostConfig
 from engine.aggregates.values.log_subject import LogSubject
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.plugins import Mount, PluginConfig
-from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin
+from engine.drivers.ports.plugins import METRICS, PIPES, SOCKETS, Answer, Plugin
 from engine.drivers.ports.runtime import Inventory, Launch, LogSpec, RootFilesystem, Stdio
 from engine.errors import PortError
 from engine.oci import spec as oci
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.oci_process import ProcessInput, process_spec
+from engine.reactors.tasks import log_failure
 
 logger = logging.getLogger("ishmael.plugins")
 LISTEN_S, STOP_S, LOOK_AGAIN_S = 30.0, 10.0, 0.02
@@ -60,6 +63,8 @@ class PluginProcess:
 
     async def start(self, listen_s: float = LISTEN_S) -> None:
         """Start the process unless it runs, and wait until it listens. Raises Rejected or PortError."""
+        if METRICS in self.plugin.kinds:
+            self._ports.plugin_files.metrics_listener()
         async with self._launching:
             if self.ended.is_set() and not self._stopped:
                 with trio.CancelScope(shield=True):
@@ -84,6 +89,7 @@ class PluginProcess:
         delay_s = RESTART_S_MIN
         while True:
             began = trio.current_time()
+            await self._tell_collector("StartMetrics")
             await self.ended.wait()
             delay_s = RESTART_S_MIN if trio.current_time() - began > RESTART_S_MAX else min(2 * delay_s, RESTART_S_MAX)
             await trio.sleep(delay_s)
@@ -92,9 +98,18 @@ class PluginProcess:
             logger.warning("plugin %s has ended, and is started again", self._state.name)
             await self.try_to_start()
 
+    async def _tell_collector(self, method: str) -> None:
+        """Call a method if this is a metrics plugin that runs (PLG-10). A failure is logged."""
+        if METRICS in self.plugin.kinds and not self.ended.is_set():
+            call = partial(self._ports.plugins.call, self.plugin.name, f"MetricsCollector.{method}", None, Answer)
+            with trio.move_on_after(STOP_S):
+                await log_failure(call, f"plugin {self.plugin.name}")
+
     async def stop(self) -> None:
         """SIGTERM, then SIGKILL. Raises PortError."""
         self._stopped = True
+        if self.plugin.name in self._ports.plugins.active(METRICS):
+            await self._tell_collector("StopMetrics")
         async with self._launching:
             for number in (signal.SIGTERM, signal.SIGKILL):
                 if not self.ended.is_set():
@@ -156,6 +171,8 @@ class PluginProcess:
         config, folders = self._config, self._folders
         # The pipes are read-only, so that the plugin cannot replace one by a link to a file of the host.
         binds = [(folders.sockets, SOCKETS, "rw"), (folders.pipes, PIPES, "ro")]
+        if METRICS in config.kinds:
+            binds.insert(0, (folders.metrics, os.path.dirname(SOCKETS), "ro"))
         if config.propagated_mount:
             binds.append((folders.propagated, config.propagated_mount, "rshared"))
         if config.network.type:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,13 +17,14 @@ from msgspec.structs import replace
 
 from engine.aggregates import plugin as p
 from engine.aggregates.catalog import PLUGIN
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values import plugins as values
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.reference import Reference, parse
 from engine.bulkhead import run_forever
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.drivers.ports.plugins import LOG
+from engine.drivers.ports.plugins import LOG, METRICS
 from engine.drivers.ports.registry import Credentials
 from engine.drivers.ports.runtime import Exit
 from engine.errors import PortError
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from engine.reactors.plugins.process import PluginProcess
 
 logger = logging.getLogger("ishmael.plugins")
-_UNSUPPORTED = frozenset({"metricscollector", "csinode", "csicontroller", "secretprovider"})
+_UNSUPPORTED = frozenset({"csinode", "csicontroller", "secretprovider"})
 
 
 class PluginService:
@@ -49,6 +50,8 @@ class PluginService:
         self._unfinished: set[str] = set()
         """Trees that no event names yet."""
         self._changing = trio.Lock()
+        self.collects = trio.Event()
+        """Set when the first metrics plugin is enabled."""
         self._nursery: trio.Nursery
 
     # -- the engine's life ---------------------------------------------------------------------------------------------
@@ -105,6 +108,11 @@ class PluginService:
             for process in self._processes.values():
                 nursery.start_soon(log_failure, process.stop, f"cannot stop plugin {process.plugin.name}")
 
+    async def stop_if_unneeded(self) -> None:
+        """At the engine's end: plugins outlive it only for the sake of containers."""
+        if not any(it.alive or it.starting or it.status is Status.RESTARTING for it in self._context.views.containers):
+            await self.stop_all()
+
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def all(self) -> list[p.PluginState]:
@@ -143,14 +151,32 @@ class PluginService:
 
     async def pull(self, request: PluginPull, emit: Emit, cause: Cause) -> None:
         self._installation(request.name, p.Release(), upgrade=request.upgrade)
+        async with self._downloaded(request, emit) as release, self._change():
+            await self._execute(self._installation(request.name, release, upgrade=request.upgrade), cause)
+
+    async def pull_for_task(
+        self, request: PluginPull, service_id: str, task_id: str, variables: Mapping[str, str], cause: Cause
+    ) -> None:
+        """Like `pull`, with any variables. The old release runs until the new one is here."""
+        async with self._downloaded(request, _unheard) as pulled:
+            config = values.with_settable(pulled.config, variables)
+            release = replace(pulled, config=config, service_id=service_id, task_id=task_id)
+            if request.upgrade and self.find(request.name).enabled:
+                await self.disable(request.name, cause, force=True)
+            async with self._change():
+                install = self._installation(request.name, release, upgrade=request.upgrade)
+                setting = await self._setting(install.plugin_id, variables)
+                await self._context.application.execute(install, setting, cause=cause)
+
+    @contextlib.asynccontextmanager
+    async def _downloaded(self, request: PluginPull, emit: Emit) -> AsyncIterator[p.Release]:
         remote = self._remote(request.remote, request.credentials)
         release, digest = await remote.describe(self._platform)
         values.check_granted(release.config, request.granted)
         async with self._new_tree() as tree:
             release = replace(release, tree=tree)
             await remote.download(release, emit)
-            async with self._change():
-                await self._execute(self._installation(request.name, release, upgrade=request.upgrade), cause)
+            yield release
         await emit(messages.status(f"Digest: {digest}"))
 
     async def create(self, name: str, archive: AsyncIterator[bytes], cause: Cause) -> None:
@@ -171,6 +197,8 @@ class PluginService:
         """Return the command if it is allowed now. Also called before a transfer, to refuse it early."""
         if upgrade:
             state = self.find(word)
+            if not release.service_id:  # An upgrade by hand does not take a plugin from its service.
+                release = replace(release, service_id=state.release.service_id, task_id=state.release.task_id)
             command = p.InstallPlugin(plugin_id=state.plugin_id, name=state.name, release=release)
             p.decide(state, command)
             return command
@@ -193,7 +221,8 @@ class PluginService:
         finally:
             self._unfinished.discard(tree)
             with trio.CancelScope(shield=True):
-                await log_failure(self._sweep, "cannot remove the files of plugins")
+                async with self._changing:  # Another change may have a key that no event names yet.
+                    await log_failure(self._sweep, "cannot remove the files of plugins")
 
     async def _sweep(self) -> None:
         """Remove files and keys that belong to no plugin."""
@@ -210,8 +239,11 @@ class PluginService:
         async with self._change():
             state = self.find(word)
             settings = self._settings(state) | values.parse_settings(state.release.config, assignments)
-            sealed = await self._context.vault.seal(PLUGIN.stream(state.plugin_id), msgspec.json.encode(settings))
-            await self._execute(p.SetPlugin(plugin_id=state.plugin_id, settings=sealed), cause)
+            await self._execute(await self._setting(state.plugin_id, settings), cause)
+
+    async def _setting(self, plugin_id: str, settings: Mapping[str, str]) -> p.SetPlugin:
+        sealed = await self._context.vault.seal(PLUGIN.stream(plugin_id), msgspec.json.encode(settings))
+        return p.SetPlugin(plugin_id=plugin_id, settings=sealed)
 
     async def enable(self, word: str, listen_s: float, cause: Cause) -> None:
         async with self._change():
@@ -278,15 +310,21 @@ class PluginService:
     def _register(self, state: p.PluginState) -> None:
         for name in _names(state):
             self._context.ports.plugins.register(name, self._processes[state.plugin_id].plugin)
+        if METRICS in state.release.config.kinds:
+            self.collects.set()
 
     async def _stop(self, state: p.PluginState) -> None:
-        for name in _names(state):
-            self._context.ports.plugins.register(name, None)
         try:
             if process := self._processes.get(state.plugin_id):
                 await process.stop()
         finally:
             self._processes.pop(state.plugin_id, None)
+            for name in _names(state):
+                self._context.ports.plugins.register(name, None)
+
+
+async def _unheard(_message: object) -> None:
+    """Take the progress of a pull that has no client."""
 
 
 def _names(state: p.PluginState) -> tuple[str, str]:

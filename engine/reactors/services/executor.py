@@ -24,7 +24,7 @@ from engine.aggregates.decider import Cause, Rejected
 from engine.aggregates.task import Observation, Phase, TaskState, container_of
 from engine.aggregates.values.health import HealthStatus
 from engine.aggregates.values.reference import parse
-from engine.aggregates.values.service import TaskID
+from engine.aggregates.values.service import PluginSpec, TaskID
 from engine.aggregates.values.signals import SIGTERM, parse_signal
 from engine.aggregates.values.subnet import overlap
 from engine.drivers.ports.registry import Credentials
@@ -36,6 +36,7 @@ from engine.planning.services.items import Assigned, PortsItem, SpecItem, TaskIt
 from engine.planning.services.templates import TaskTemplates
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.task_support import TaskSupport
+from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import ROUTES, Router
 from engine.reactors.tasks import KeyedTasks
 
@@ -67,6 +68,7 @@ class Executor:
         self._preparing: dict[TaskID, trio.CancelScope] = {}
         self._rejections: dict[TaskID, str] = {}
         self._pulls: dict[str, _Pull] = {}
+        self._plugins = PluginTasks(support.plugins)
         self._room = trio.Semaphore(PREPARING_MAX)
 
     def assign(self, assigned: Assigned) -> None:
@@ -79,6 +81,24 @@ class Executor:
             if task_id in self._preparing and not (task_id in tasks and tasks[task_id].task.is_wanted):
                 self._preparing[task_id].cancel()
             self.look_at(task_id)
+        if self._plugins.installed():
+            self.look_at_plugins()
+
+    def look_at_plugins(self) -> None:
+        """Check the tasks that install plugins, and remove the plugins of services that have left this node."""
+        if self._assigned is None:
+            return
+        installed = {each.release.service_id for each in self._plugins.installed()}
+        for item in self._assigned.all(TaskItem).values():
+            installed.discard(item.task.service_id)
+            if self._plugin_of(item.task) is not None:
+                self.look_at(item.task.id)
+        for service_id in sorted(installed):
+            self._works.begin(("plugin", service_id), partial(self._plugins.remove, service_id), lambda: True)
+
+    def _plugin_of(self, task: TaskState) -> PluginSpec | None:
+        item = self._assigned.get(SpecItem, spec_key(task)) if self._assigned is not None else None
+        return item.spec.task_template.plugin_spec if item is not None else None
 
     def look_at(self, task_id: TaskID) -> None:
         """Does nothing before the first assignments: until then, every container stays as it is."""
@@ -123,6 +143,8 @@ class Executor:
             return observe(container, is_wanted=task.is_wanted)
         if not task.is_wanted:
             return Observation(phase=Phase.SHUTDOWN)
+        if plugin := self._plugin_of(task):
+            return self._plugins.observe(task, plugin)
         if task.seen.has_container:
             return Observation(phase=Phase.FAILED, error=f"No such container: {container.container_id}")
         return Observation(phase=Phase.PREPARING)
@@ -141,6 +163,9 @@ class Executor:
         """Create the container, and start it if that is desired. Raises Rejected and PortError."""
         item, published = assigned.get(SpecItem, spec_key(task)), assigned.get(PortsItem, task.service_id)
         assert item is not None, "a task that has not ended comes with its spec"
+        if plugin := self._plugin_of(task):
+            await self._plugins.advance(task, plugin, item.credentials, _cause(task.id))
+            return
         spec, templates = item.spec, TaskTemplates(item.spec, task, self._support.describe())
         if not exists:
             await self._pull(task, item)

@@ -40,6 +40,7 @@ from engine.reactors.base import ReactorContext, follow_log
 from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.services.executor import Executor, local_tasks, remove_task
 from engine.reactors.services.guests import Guests
+from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import Router
 from engine.reactors.services.task_logs import TaskLogs
 from engine.reactors.services.waiting import Notifier, until_first
@@ -84,12 +85,14 @@ class TaskAgent:
             run_forever(nursery, "router", self._router.run)
             run_forever(nursery, "assignments", self._keep_connected)
             await follow_log(
-                context, "tasks", context.application.position, "container", "network", handle=self._follow
+                context, "tasks", context.application.position, "container", "network", "plugin", handle=self._follow
             )
 
     def _follow(self, recorded: Recorded) -> None:
         if task_id := self._by_container.get(recorded.key):
             self._executor.look_at(task_id)
+        if recorded.kind == "plugin":
+            self._executor.look_at_plugins()
         if recorded.kind == "network" or recorded.event.NAME in ("container.started", "container.connected"):
             self._router.look_again()
         self._changed.notify()
@@ -194,3 +197,6 @@ async def clear_node(context: ReactorContext, support: TaskSupport) -> None:
                     await context.report("agent", "leave", leave)
                     await context.pump.until(CONTAINER, key, lambda now: not now.disconnecting)
     await Router(context, support.network, NodeID("")).clear()
+    plugins = PluginTasks(support.plugins)
+    for plugin in plugins.installed():
+        await plugins.remove(plugin.release.service_id)

@@ -10,6 +10,8 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import IO, Any
 
+from msgspec.structs import replace
+
 from engine.aggregates.container import log_options
 from engine.aggregates.values import go_values as go
 from engine.aggregates.values.log_subject import LogSubject, file_attributes
@@ -18,6 +20,7 @@ from engine.drivers.linux.logs.log_driver import LinuxLogDriver
 from engine.drivers.linux.runtime.supervisor.logs import local as writer
 from engine.drivers.ports.logs import LogEntry
 from engine.drivers.ports.runtime import LogSpec
+from engine.errors import PortError
 
 MAX_SIZE_BYTES = 20 << 20
 MAX_FILES = 5
@@ -98,6 +101,22 @@ class LocalFormat:
         self._rest = data[position:]
         return found
 
+    def plugin_entries(self, data: bytes) -> list[LogEntry]:
+        """Decode what a log plugin returns: entries without their trailing length, whose lines may have their
+        newline. Raises PortError."""
+        data, position, found = self._rest + data, 0, []
+        while (start := position + _LENGTH.size) <= len(data):
+            (size,) = _LENGTH.unpack_from(data, position)
+            if size > ENTRY_BYTES_MAX:
+                raise PortError("read logs", f"error decoding log message: an entry of {size} bytes")
+            if start + size > len(data):
+                break
+            position = start + size
+            if entry := self._entry(data[start:position]):
+                found.append(replace(entry, log=entry.log[:-1]) if entry.log.endswith("\n\n") else entry)
+        self._rest = data[position:]
+        return found
+
     def _like_the_last(self, data: bytes, start: int, end: int) -> LogEntry | None:
         """Decode by comparison with the last entry; None if that is not possible."""
         before = self._before
@@ -127,7 +146,7 @@ class LocalFormat:
                     case 1, bytes():
                         stream = value.decode()
                     case 2, int():
-                        time_ns = value
+                        time_ns = value if value < 1 << 63 else 0
                     case 3, bytes():
                         line, before, behind = value, data[: start + 1], data[end:]
                     case 4, int():
@@ -235,6 +254,8 @@ def fields(data: bytes) -> Iterator[tuple[int, int | bytes, int, int]]:
             if byte < 0x80:
                 break
             shift += 7
+            if shift > 63:
+                raise ValueError("a number is too long")
         if key & 7 == 0:
             yield key >> 3, value, begin, position
         elif key & 7 == 2:

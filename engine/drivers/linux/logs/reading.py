@@ -126,6 +126,9 @@ class FileLogs:
         self._clock = clock
         self._limiter = limiter
 
+    def plugin_decoder(self) -> Callable[[bytes], list[LogEntry]]:
+        return LocalFormat().plugin_entries
+
     async def read(
         self,
         log: LogFile,

@@ -12,6 +12,7 @@ import math
 import os
 import select
 import shutil
+import socket
 import stat
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from pathlib import Path
@@ -26,7 +27,7 @@ from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.ports.plugins import PIPES, Plugin, PluginFolders
+from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.errors import Fault, PortError
 
 MS_SHARED = 1 << 20
@@ -41,6 +42,7 @@ class LinuxPluginFiles:
         self._places, self._workers = places, workers
         self._root, self._running = Path(places.data_root, "plugins"), Path(exec_root, "plugins")
         self._limiter = trio.CapacityLimiter(2)
+        self._metrics: socket.socket | None = None
 
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
         with as_port_error("create plugin"):
@@ -100,6 +102,7 @@ class LinuxPluginFiles:
             pipes=f"{running}/pipes",
             propagated=f"{self._root}/{plugin_id}/propagated-mount",
             output=f"{self._root}/{plugin_id}/output.log",
+            metrics=f"{self._running}/metrics",
         )
 
     async def prepare(self, folders: PluginFolders, *, propagates: bool) -> None:
@@ -119,6 +122,16 @@ class LinuxPluginFiles:
             while (mounted := os.path.realpath(folders.propagated)) in mount_points():
                 kernel.umount(mounted, kernel.MNT_DETACH)
             await trio.to_thread.run_sync(shutil.rmtree, os.path.dirname(folders.sockets), True, limiter=self._limiter)
+
+    def metrics_listener(self) -> socket.socket:
+        if self._metrics is None:
+            path = self._running / "metrics/metrics.sock"
+            with as_port_error("serve metrics"):
+                for place in (SOCKETS, PIPES):  # The folder is read-only, and these are mounted in it.
+                    path.with_name(os.path.basename(place)).mkdir(parents=True, exist_ok=True)
+                path.unlink(missing_ok=True)
+                self._metrics = socket.create_server(str(path), family=socket.AF_UNIX)
+        return self._metrics
 
     async def listens(self, plugin: Plugin) -> bool:
         path = plugin.address.removeprefix("unix://")

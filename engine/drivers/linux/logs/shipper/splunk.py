@@ -70,7 +70,7 @@ class Splunk(Service):
             with contextlib.suppress(msgspec.DecodeError, RecursionError):
                 line = msgspec.json.decode(bytes(event.text), type=msgspec.Raw)
         fields = {"line": line, "source": event.stream, **self._fields}
-        content = f"{self._prefix}{line}" if self._format == "raw" else fields
+        content = self._prefix + event.text.decode() if self._format == "raw" else fields
         return msgspec.json.encode({"event": content, "time": f"{event.time_ns / 1e9:f}", **self._envelope})
 
     def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
