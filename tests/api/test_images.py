@@ -307,3 +307,15 @@ async def test_nothing_is_made_from_an_image_whose_removal_was_decided_a_moment_
         with pytest.raises(Rejected, match="No such image"):
             await engine.execute(RemoveImage(image_id=image_id, at=1), RequireImage(image_id=image_id))
         await engine.execute(RequireImage(image_id=image_id))
+
+
+async def test_options_that_dockerd_refuses_have_its_words(tmp_path: Path) -> None:
+    async with running_engine(tmp_path) as engine:
+        for method, path, words in (
+            ("GET", "/images/json?identity=1", "identity requires manifests=1"),
+            ("POST", "/images/create?fromSrc=-&platform=%20", "is an invalid OS component"),
+            ("POST", "/images/create?fromSrc=-&platform=linux/a*", "is an invalid component"),
+            ("POST", "/images/create?fromSrc=-&platform=macos", "operating system is not supported"),
+        ):
+            status, answer = await engine.ask(method, path)
+            assert (status, words in answer["message"]) == (400, True), answer

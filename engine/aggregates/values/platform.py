@@ -25,6 +25,7 @@ _ARCHITECTURES = {
     "armv7l": ("arm", "v7"),
     "armv6l": ("arm", "v6"),
 }
+_COMPONENT = re.compile(r"[A-Za-z0-9_.-]+")
 _KNOWN = frozenset(
     {"386", "amd64", "arm", "arm64", "loong64", "mips", "mips64", "mips64le", "mipsle", "ppc64", "ppc64le"}
     | {"riscv64", "s390x", "sparc64", "wasm"}
@@ -59,15 +60,17 @@ def parse(text: str, host: Platform) -> Platform:
     """Parse `os[/architecture[/variant]]` or an architecture alone; missing parts are the host's. Raises
     Rejected(INVALID)."""
     parts = text.strip().split("/")
-    if not all(parts) or len(parts) > 3:
-        raise Rejected(
-            Reason.INVALID, f'"{text}": specifier must be in the form <os>[/<arch>[/<variant>]]: invalid argument'
-        )
+    for number, part in enumerate(parts):
+        if not _COMPONENT.fullmatch(part):
+            which = "component" if number else "OS component"
+            raise Rejected(Reason.INVALID, f'"{part}" is an invalid {which} of "{text}": invalid argument')
+    if len(parts) > 3:
+        raise Rejected(Reason.INVALID, f'"{text}": cannot parse platform specifier: invalid argument')
     if len(parts) == 1:
         one = Platform(os=host.os, architecture=parts[0]).normalized
         if one.architecture in _KNOWN:
             return one
-        if parts[0] in ("linux", "windows", "darwin", "freebsd"):
+        if parts[0].lower() in ("linux", "windows", "darwin", "macos", "freebsd"):
             return Platform(os=parts[0], architecture=host.architecture, variant=host.variant).normalized
         raise Rejected(Reason.INVALID, f'"{text}": unknown operating system or architecture: invalid argument')
     return Platform(os=parts[0], architecture=parts[1], variant=parts[2] if len(parts) == 3 else "").normalized

@@ -37,7 +37,9 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
         query, version = Query.of(request), request.api_version
         found = filtered(context, query.filters(), every=query.flag("all"))
         shared = shapes.layer_uses(context.views.images) if version >= (1, 42) and query.flag("shared-size") else None
-        manifests = (version >= (1, 47) and query.flag("manifests")) or (version >= (1, 54) and query.flag("identity"))
+        manifests = version >= (1, 47) and query.flag("manifests")
+        if version >= (1, 54) and query.flag("identity") and not manifests:
+            raise Rejected(Reason.INVALID, "conflicting options: identity requires manifests=1")
         summaries = [await summary_of(context, state, version, shared, manifests=manifests) for state in found]
         return json_response(summaries)
 

@@ -221,7 +221,7 @@ class Pulls:
 def check_config(config: ImageConfig, layers: int) -> None:
     """Check the requirements for every image. Raises Rejected(INVALID)."""
     if config.os != "linux":
-        raise Rejected(Reason.INVALID, f'operating system "{config.os}" is not supported on this platform')
+        raise Rejected(Reason.INVALID, f'image for "{config.os}": operating system is not supported')
     if len(config.diff_ids) != layers:
         raise Rejected(Reason.INVALID, "layers from manifest don't match image configuration")
     if layers > LAYERS_MAX:
