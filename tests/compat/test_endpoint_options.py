@@ -41,6 +41,16 @@ def test_an_interface_has_the_name_and_the_sysctls_that_its_endpoint_asked_for(e
     assert read(engine, "/proc/sys/net/ipv4/conf/front/log_martians") == "1"
 
 
+def test_a_named_interface_uses_up_only_its_own_name(engine: Engine) -> None:
+    for name in ("one", "two", "three"):
+        engine.cli("network", "create", name)
+    networks = ("--network", f"name=one,driver-opt={NAME}=eth1", "--network", "two")
+    engine.cli("run", "-d", "--name", "web", *networks, "busybox", "sleep", "1000")
+    refused = engine.cli("network", "connect", "--driver-opt", f"{NAME}=eth0", "three", "web", check=False)
+    assert 'to "eth0": file exists' in refused.stderr
+    assert interfaces(engine) == ["eth0", "eth1", "lo"]
+
+
 def test_a_network_may_have_its_own_prefix(engine: Engine) -> None:
     """NET-08: container_iface_prefix."""
     engine.cli("network", "create", "-o", "com.docker.network.container_iface_prefix=lan", "one")

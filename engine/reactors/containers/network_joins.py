@@ -84,15 +84,15 @@ def _options(network: NetworkState, requests: Mapping[str, NetworkAttachment]) -
 
 
 def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], asked: Sequence[str]) -> list[str]:
-    """Return a name for each endpoint's interface: the requested one, else the network's prefix with the endpoint's
-    number, or with the next free number."""
+    """Return a name for each endpoint's interface: the requested one, else the network's prefix with the lowest free
+    number."""
     taken = {name for name in asked if name}
     found: list[str] = []
-    for index, ((endpoint, network), name) in enumerate(zip(joined, asked, strict=True)):
+    for (endpoint, network), name in zip(joined, asked, strict=True):
         prefix = network.settings.options.get(endpoint_options.PREFIX, "") or endpoint_options.DEFAULT_PREFIX
         if endpoint.link is not None:
             prefix = endpoint.link.prefix or prefix
-        number = index
+        number = 0
         while not name:
             name = "" if f"{prefix}{number}" in taken else f"{prefix}{number}"
             number += 1

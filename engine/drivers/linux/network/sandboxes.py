@@ -471,6 +471,8 @@ def _attachment_failed(join: Join, error: OSError) -> PortError:
     number = error.errno or 0
     veth, bridge = veth_name(join.endpoint.endpoint_id), networks.bridge_name(join.network)
     words = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
+    if number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside.
+        words = f'error renaming interface "{veth}" to "{join.interface}": file exists'
     return PortError("join", f"failed to set up container networking: {words}", errno=number)
 
 
