@@ -381,7 +381,7 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         raise Rejected(Reason.FORBIDDEN, "cannot create endpoint on configuration-only network")
     if command.container_id in state.endpoints:
         return ()
-    if state.settings.driver == OVERLAY.name and not command.address:
+    if state.settings.driver_record.spans_nodes and not command.address:
         words = "the container has no address of the swarm: disconnect it, and connect it again"
         raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.settings.name}: {words}")
     if (command.address or command.ipv6_address) and state.predefined:

@@ -41,7 +41,7 @@ class SwarmNetworkCommand(Command, frozen=True, kw_only=True):
 
 class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
     """In one transaction with `ReserveName` for each of `unique_names`. vni: its number in VXLAN; 0 if each node has a
-    separate network of a local driver."""
+    separate network of a local driver. The number of a plugin's network is not used for a tunnel."""
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -129,6 +129,11 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def ingress(self) -> bool:
         return self.settings.ingress
+
+    @property
+    def needs_gateway(self) -> bool:
+        """Whether the containers of a network that spans nodes join the gateway network. A plugin says so later."""
+        return not self.settings.internal and not self.settings.has_plugins
 
     @property
     def pools(self) -> tuple[Pool, ...]:

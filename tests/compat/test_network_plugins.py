@@ -138,3 +138,25 @@ def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: W
     away.rename(address)
     engine.start()
     engine.wait_for(lambda: wire.kept == kept)
+    assert engine.replay("verify").returncode == 0
+
+
+def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire: Wire) -> None:
+    """NET-39."""
+    engine.add_uplink()
+    engine.cli("swarm", "init", "--advertise-addr=192.0.2.2")
+    try:
+        for scope, flags in (("local", ("--scope=swarm", "--ipam-driver=wire")), ("global", ())):
+            wire.methods["GetCapabilities"] = lambda _: {"Scope": scope}
+            wire.methods |= {"AllocateNetwork": lambda _: {"Options": {"vlan": "7"}}, "FreeNetwork": lambda _: {}}
+            made = engine.out("network", "create", "-d", "wire", "--attachable", *flags, scope)
+            service = ("--no-resolve-image", "--stop-signal=KILL", f"--name={scope}", f"--network={scope}")
+            engine.cli("service", "create", "-d", *service, *SERVE)
+            ask = f"for i in $(seq 200); do timeout 2 wget -qO- {scope}/passwd && break; sleep 0.2; done"
+            assert "root" in engine.out("run", "--rm", f"--network={scope}", "busybox", "sh", "-c", ask)
+        assert wire.asked("CreateNetwork")[-1]["Options"]["com.docker.network.generic"] == {"vlan": "7"}
+        engine.cli("service", "rm", "global")
+        engine.wait_for(lambda: engine.request("DELETE", "/networks/global")[0] == 204, 60)
+        assert wire.asked("FreeNetwork") == [{"NetworkID": made}]
+    finally:
+        engine.cli("swarm", "leave", "--force")

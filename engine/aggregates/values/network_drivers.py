@@ -28,6 +28,11 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     is_plugin: bool = False
     no_gateway: tuple[int, ...] = ()
 
+    @property
+    def spans_nodes(self) -> bool:
+        """Whether its networks belong to a swarm, whose leader allocates their addresses."""
+        return self.scope == ("global" if self.is_plugin else "swarm")
+
     def has_gateway(self, *, six: bool) -> bool:
         return (6 if six else 4) not in self.no_gateway
 

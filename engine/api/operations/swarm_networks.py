@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 
 import trio
 from msgspec.structs import replace
@@ -10,17 +11,19 @@ from msgspec.structs import replace
 from engine.aggregates.cluster_catalog import SWARM_NETWORK
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.swarm_network import CreateSwarmNetwork, SwarmNetworkState
 from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.api.context import ApiContext, SwarmManager
 from engine.drivers.ports.drivers import network_drivers
+from engine.errors import PortError
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.networks import PREDEFINED_NAMES
 from engine.planning.services.networks import NODE_NETWORKS, create_swarm_network, data_address, remove_swarm_network
 
+logger = logging.getLogger("ishmael.plugins")
 ATTEMPTS = 20
 REPORTS_S = 2.0
 
@@ -82,15 +85,22 @@ class SwarmNetworks:
         if local is not None and not local.settings.of_swarm:
             raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
         config_networks.check(body)
-        ipam.check_drivers(
-            body, await network_drivers(context.ports, body.driver, body.ipam_driver, body.options or {})
-        )
+        available = await network_drivers(context.ports, body.driver, body.ipam_driver, body.options or {})
+        ipam.check_drivers(body, available)
+        driver = available.drivers.get(body.driver)
+        plugin = driver if driver is not None and driver.is_plugin and driver.spans_nodes else None
         network_id = NetworkID(new_id(context.entropy.token(ID_BYTES)))
         for _ in range(ATTEMPTS):
-            commands = create_swarm_network(self._views, body, network_id, context.clock.now_ns())
+            *names, create = create_swarm_network(self._views, body, network_id, context.clock.now_ns(), plugin)
+            assert isinstance(create, CreateSwarmNetwork)
+            if plugin is not None:
+                settings, port = create.settings, context.ports.network_plugins()
+                options = await port.allocate_network(plugin.name, network_id, settings.pools, settings.options)
+                create = replace(create, settings=replace(settings, options={**settings.options, **options}))
             with contextlib.suppress(Rejected):  # See `unique_names`.
-                await self._manager.execute(*commands, cause=cause)
+                await self._manager.execute(*names, create, cause=cause)
                 return network_id
+            await self._free(network_id, create.settings)
             await self._manager.refresh()
         raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
 
@@ -110,6 +120,14 @@ class SwarmNetworks:
             await self._manager.until(
                 SWARM_NETWORK, network_id, lambda now: not any(guest.names for guest in now.guests.values())
             )
-        await self._manager.execute(
-            *remove_swarm_network(self._views, self._views.networks.find(network_id)), cause=cause
-        )
+        network = self._views.networks.find(network_id)
+        await self._manager.execute(*remove_swarm_network(self._views, network), cause=cause)
+        await self._free(network.id, network.settings)
+
+    async def _free(self, network_id: NetworkID, settings: NetworkSettings) -> None:
+        """Tell a plugin that spans nodes that its network is gone. As in swarmkit, a failure is only logged."""
+        if settings.driver_record.is_plugin:
+            try:
+                await self._context.ports.network_plugins().free_network(settings.driver, network_id)
+            except PortError as error:
+                logger.warning("plugin %s has not freed network %s: %s", settings.driver, network_id, error.message)

@@ -35,6 +35,7 @@ from engine.api.operations.wait_settled import at_rest
 from engine.api.params import Query, cause_of
 from engine.api.routes.swarm import current
 from engine.api.shapes import networks as shapes
+from engine.drivers.ports.drivers import network_drivers
 from engine.errors import PortError
 from engine.planning import ipam, transactions
 from engine.planning.network_requests import CreateNetworkBody
@@ -132,7 +133,13 @@ class NetworkRoutes:
         return SwarmNetworks(self._context, manager)
 
     async def create(self, body: CreateNetworkBody, cause: Cause) -> str:
-        return await (await self._managed() if is_for_swarm(body) else self._creation).create(body, cause)
+        driver = (await network_drivers(self._context.ports, body.driver, "", body.options or {})).drivers.get(
+            body.driver
+        )
+        spans_nodes = driver is not None and driver.spans_nodes and not body.config_only
+        return await (await self._managed() if spans_nodes or is_for_swarm(body) else self._creation).create(
+            body, cause
+        )
 
     # -- reading -------------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from engine.aggregates.values.grants import Grant, GrantKind
 from engine.aggregates.values.network_drivers import NetworkDriver
 from engine.aggregates.values.subnet import Pool, parse_mac_address
 from engine.drivers.ports.network import NetworkSpec
-from engine.drivers.ports.network_plugins import MAC_OPTION, EndpointOptions, IpamDriver, Options
+from engine.drivers.ports.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver, Options
 from engine.drivers.ports.plugins import IPAM, NETWORK, Answer, PluginRefused, Plugins
 from engine.errors import Fault, PortError
 
@@ -39,6 +39,7 @@ _CONNECTED = 1
 """The type of a route without a next hop."""
 
 _Address = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-fA-F.:/-]{0,64}\Z")]
+_Word = Annotated[str, msgspec.Meta(max_length=4096)]
 _Interface = Annotated[str, msgspec.Meta(pattern=r"\A[a-zA-Z0-9_.@+-]{0,15}\Z")]
 
 
@@ -50,6 +51,10 @@ class _Capabilities(Answer, frozen=True):
 class _GatewayCheck(Answer, frozen=True):
     skip_ipv4: bool = False
     skip_ipv6: bool = False
+
+
+class _Allocated(Answer, frozen=True):
+    options: Annotated[Mapping[_Word, _Word], msgspec.Meta(max_length=32)] = {}
 
 
 class _Addresses(msgspec.Struct, frozen=True, rename="pascal"):
@@ -88,7 +93,7 @@ class _IpamAnswer(Answer, frozen=True):
     requires_mac_address: bool = False
     requires_request_replay: bool = False
     local_default_address_space: str = ""
-    pool_id: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    pool_id: _Word = ""
     pool: _Address = ""
     address: _Address = ""
     data: Mapping[str, str] = {}
@@ -142,14 +147,26 @@ class RemoteNetworks:
         with _checked("RequestAddress"):
             return _parsed(answer.address, six=":" in answer.address)
 
+    async def allocate_network(
+        self, driver: str, network_id: str, pools: tuple[Pool, ...], options: Options
+    ) -> Options:
+        request = {"NetworkID": network_id, "Options": options, **_by_family(pools, GLOBAL_SPACE)}
+        return (await self._call(driver, "NetworkDriver.AllocateNetwork", request, _Allocated)).options
+
+    async def free_network(self, driver: str, network_id: str) -> None:
+        await self._call(driver, "NetworkDriver.FreeNetwork", {"NetworkID": network_id}, Answer)
+
     async def create_network(self, spec: NetworkSpec, pools: tuple[Pool, ...], address_space: str) -> None:
-        four = [_ipam_data(pool, address_space) for pool in pools if ":" not in pool.subnet]
-        six = [_ipam_data(pool, address_space) for pool in pools if ":" in pool.subnet]
-        options = {"enable_ipv4": bool(four), "enable_ipv6": bool(six), "generic": spec.options}
+        data = _by_family(pools, address_space)
+        options = {
+            "enable_ipv4": bool(data["IPv4Data"]),
+            "enable_ipv6": bool(data["IPv6Data"]),
+            "generic": spec.options,
+        }
         if spec.internal:
             options["internal"] = True
         labelled = {_LABEL + name: value for name, value in options.items()}
-        request = {"NetworkID": spec.network_id, "Options": labelled, "IPv4Data": four, "IPv6Data": six}
+        request = {"NetworkID": spec.network_id, "Options": labelled, **data}
         await self._call(spec.driver, "NetworkDriver.CreateNetwork", request, Answer)
 
     async def create_endpoint(self, driver: str, endpoint: Endpoint, options: EndpointOptions) -> Endpoint:
@@ -246,6 +263,13 @@ def _cidr(address: str, prefix_length: int | str) -> str:
 
 def _ids(endpoint: Endpoint) -> dict[str, str]:
     return {"NetworkID": endpoint.network_id, "EndpointID": endpoint.endpoint_id}
+
+
+def _by_family(pools: tuple[Pool, ...], address_space: str) -> dict[str, list[object]]:
+    return {
+        "IPv4Data": [_ipam_data(pool, address_space) for pool in pools if ":" not in pool.subnet],
+        "IPv6Data": [_ipam_data(pool, address_space) for pool in pools if ":" in pool.subnet],
+    }
 
 
 def _ipam_data(pool: Pool, address_space: str) -> dict[str, object]:

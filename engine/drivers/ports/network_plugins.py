@@ -19,6 +19,7 @@ from engine.drivers.ports.network import NetworkSpec
 
 Options = Mapping[str, str]
 MAC_OPTION = "com.docker.network.endpoint.macaddress"
+GLOBAL_SPACE = "GlobalDefault"
 FOR_GATEWAY: Options = {"RequestAddressType": "com.docker.network.gateway"}
 
 
@@ -54,6 +55,14 @@ class NetworkPlugins(Protocol):
     async def request_address(self, ipam: str, pool_id: str, wanted: str, options: Options) -> tuple[str, int]:
         """Return an address and its prefix length; ("", 0) if the plugin leaves addresses to the network's driver."""
         ...
+
+    async def allocate_network(
+        self, driver: str, network_id: str, pools: tuple[Pool, ...], options: Options
+    ) -> Options:
+        """On a manager, for a driver that spans nodes: return the options that each node passes to its plugin."""
+        ...
+
+    async def free_network(self, driver: str, network_id: str) -> None: ...
 
     async def create_network(self, spec: NetworkSpec, pools: tuple[Pool, ...], address_space: str) -> None: ...
 

@@ -87,7 +87,7 @@ def task_endpoints(task: TaskState, spec: ServiceSpec, assigned: Assigned) -> di
         config, network = EndpointConfig(driver_opts=wanted.driver_opts or None), item.network
         if network.vni:
             endpoints[network.name] = with_addresses(config, task.addresses[network.id])
-            outward = outward or not network.settings.internal
+            outward = outward or network.needs_gateway
         else:
             endpoints[network.name] = replace(config, aliases=(spec.name, *wanted.aliases))
     if outward:

@@ -16,7 +16,7 @@ from engine.aggregates.node import NodeState
 from engine.aggregates.swarm_network import CreateSwarmNetwork, RemoveSwarmNetwork, SwarmNetworkState, unique_names
 from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, is_encrypted
+from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, NetworkDriver, is_encrypted
 from engine.aggregates.values.subnet import AddressPool
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody, IPAMBody
@@ -31,21 +31,24 @@ INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
 
 
 def create_swarm_network(
-    views: ClusterViews, body: CreateNetworkBody, network_id: NetworkID, at: int
+    views: ClusterViews, body: CreateNetworkBody, network_id: NetworkID, at: int, plugin: NetworkDriver | None = None
 ) -> tuple[Command, ...]:
-    """Raises Rejected."""
+    """plugin: the driver, if it is a plugin that spans nodes. The last command is the CreateSwarmNetwork. Raises
+    Rejected."""
     _check(views, body)
     options, asked = dict(body.options or {}), body.ipam or IPAMBody()
     enable_ipv4, enable_ipv6 = ipam.families(body, options)
     vni, pools = 0, ipam.asked_pools(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
-    if body.driver == OVERLAY.name:
+    if body.driver == OVERLAY.name or plugin is not None:
+        require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
         if not enable_ipv4:
             raise Rejected(Reason.INVALID, "IPv4 cannot be disabled in a Swarm scoped network")
         if len(pools) > len({":" in pool.subnet for pool in pools}):
             raise unsupported("overlay networks with several subnets of one family")
         pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=_space(views))
         vni = _vni(views, options.get(VNI_OPTION, ""))
-        options[VNI_OPTION] = str(vni)
+        if plugin is None:
+            options[VNI_OPTION] = str(vni)
     settings = NetworkSettings(
         name=body.name,
         driver=body.driver or "bridge",
@@ -59,6 +62,7 @@ def create_swarm_network(
         options=options,
         labels=dict(body.labels or {}),
         config_from=config_networks.source_of(body),
+        driver_facts=plugin,
         of_swarm=True,
         ingress=body.ingress,
     )
@@ -80,7 +84,6 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
         return
     mtu = (body.options or {}).get(MTU_OPTION, "1500")
     require(re.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
-    require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
     if body.ingress and is_encrypted(body.options or {}):
         raise unsupported("an encrypted ingress network")
 

@@ -82,6 +82,7 @@ def plan_data_path(assigned: Assigned, node_id: NodeID, overlays: Sequence[Overl
         if own is not None and peer.address != own.address and not peer.address.startswith("127.")
     }
     mesh = _mesh(assigned, cluster, others, local)
+    overlays = [each for each in overlays if not each.network.settings.has_plugins]
     if not overlays and mesh is None:
         return DataPath()
     tunnels = tuple(overlay.tunnel(others) for overlay in overlays)

@@ -26,7 +26,14 @@ from engine.aggregates.values.ports import exposed_ports, port_requests
 from engine.aggregates.values.subnet import Pool, claim_subnet, mac_address, overlap, parse_mac_address
 from engine.aggregates.values.sysctls import has_ipv6
 from engine.drivers.ports.network import Join
-from engine.drivers.ports.network_plugins import FOR_GATEWAY, MAC_OPTION, EndpointOptions, IpamDriver, Options
+from engine.drivers.ports.network_plugins import (
+    FOR_GATEWAY,
+    GLOBAL_SPACE,
+    MAC_OPTION,
+    EndpointOptions,
+    IpamDriver,
+    Options,
+)
 from engine.drivers.ports.plugins import PluginRefused
 from engine.errors import PortError
 from engine.planning.networks import taken_subnets
@@ -64,7 +71,10 @@ class PluggedNetworks:
         """Bring the plugins of a network, which may be removed, in line with the log."""
         network = self._context.views.networks.get(network_id)
         if network is not None and self.grants.awaits_replay(network):
-            await self.grants.ipam(network.settings.ipam_plugin)
+            try:
+                await self.grants.ipam(network.settings.ipam_plugin)
+            except PortError as error:
+                raise PortError(error.operation, error.message, retriable=True) from error
         await self.grants.return_due(network_id)
 
     # -- networks ------------------------------------------------------------------------------------------------------
@@ -84,6 +94,7 @@ class PluggedNetworks:
             if settings.driver_record.is_plugin:
                 network = self._network(key)
                 space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.ipam_driver]
+                space = GLOBAL_SPACE if settings.driver_record.spans_nodes else space
                 async with grants.taking(key, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
                     await self._plugins.create_network(spec_of(network), network.settings.pools, space)
 

@@ -68,7 +68,7 @@ class Guests:
             require(len(config.aliases or ()) <= ALIASES_MAX, f"at most {ALIASES_MAX} aliases are allowed")
             if config.mac_address:
                 raise unsupported("custom MAC addresses on overlay networks")
-            outward = {} if network.settings.internal else {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)}
+            outward = {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)} if network.needs_gateway else {}
             return {network.name: with_addresses(config, network.guests[report.container_id].addresses), **outward}
         raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")
 

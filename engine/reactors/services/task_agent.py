@@ -22,6 +22,7 @@ from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.aggregates.values.service import TaskID
 from engine.bulkhead import run_forever
+from engine.drivers.ports.plugins import NETWORK
 from engine.errors import PortError, ungrouped
 from engine.peers.frames import Frames, LogsHello, LogsWanted, Refused, TasksHello
 from engine.peers.task_frames import (
@@ -46,6 +47,7 @@ from engine.reactors.services.task_logs import TaskLogs
 from engine.reactors.services.waiting import Notifier, until_first
 from engine.reactors.tasks import KeyedTasks
 
+PLUGINS_S = 20.0
 LATE_S = 3.0
 AGAIN_MS = 500
 REPORT_S = 0.02
@@ -84,6 +86,7 @@ class TaskAgent:
             self._executor = Executor(context, self._support, self._router, self._works, self._note)
             run_forever(nursery, "router", self._router.run)
             run_forever(nursery, "assignments", self._keep_connected)
+            run_forever(nursery, "plugins of the host", self._find_plugins)
             await follow_log(
                 context, "tasks", context.application.position, "container", "network", "plugin", handle=self._follow
             )
@@ -101,6 +104,12 @@ class TaskAgent:
         if task_id not in self._seen or seen.follows(self._seen[task_id]):
             self._seen[task_id] = replace(seen, error=seen.error[:ERROR_LENGTH_MAX])
             self._changed.notify()
+
+    async def _find_plugins(self) -> None:
+        """The scheduler needs to know a node's plugins before their first use. One search finds all kinds."""
+        while True:
+            await self._context.ports.plugins.available(NETWORK)
+            await trio.sleep(PLUGINS_S)
 
     async def _keep_connected(self) -> None:
         while True:
