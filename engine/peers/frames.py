@@ -17,8 +17,9 @@ small, and each wait has a deadline. Does not know how a response is decided.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 import trio
@@ -147,7 +148,10 @@ class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Heard(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports."""
+    """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports.
+    next_s: the next report is due after this time, if that is less than a period."""
+
+    next_s: Annotated[float, msgspec.Meta(ge=0)] = math.inf
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):

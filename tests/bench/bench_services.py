@@ -1,11 +1,12 @@
-"""Measures services: `python -m tests.bench.bench_services [planners] [hosts] [nodes]`; the last two as root.
+"""Measures services: `python -m tests.bench.bench_services [planners] [hosts] [silence] [nodes]`; as root.
 
-planners: CPU time on a cluster in memory. hosts: two real engines. nodes: a real manager with 1,000 workers that speak
-the real protocol from this process, and only take their assignments.
+planners: CPU time on a cluster in memory. hosts: two real engines. silence: four. nodes: a real manager with 1,000
+workers that speak the real protocol from this process, and only take their assignments.
 """
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import resource
 import socket
@@ -15,22 +16,21 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import msgspec
 import trio
 
-from engine.aggregates.values.cluster import NodeDescription
+from engine.aggregates.membership import NodeAddresses
+from engine.aggregates.values.cluster import Availability, NodeDescription, TrustRoot
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.ports.peers import Credentials
-from engine.peers.frames import HEARTBEAT_S, ORDERS, Report, SessionHello, TasksHello
+from engine.peers import certificates
+from engine.peers.frames import HEARTBEAT_S, JOIN_REPLY, ORDERS, AskToJoin, Report, SessionHello, TasksHello
 from engine.peers.secure import dial
 from engine.peers.task_frames import TO_NODE
 from engine.planning.services.items import Assigned, TaskItem
 from engine.planning.services.scheduler import Candidate, Needs, SpreadTree
-from engine.planning.swarm import JoinSwarm
-from engine.reactors.cluster.joining import ask_to_join
 from tests.bench.bench_swarm import memory, show, timed
 from tests.support.cluster_model import ModelSwarm, spec_of
 from tests.support.engine import Engine, running_engine
@@ -39,6 +39,7 @@ from tests.support.services import create, running, tasks
 from tests.support.swarm import node_id, running_hosts
 
 NODES = 1000
+MANAGER = ("127.0.0.1", 2377)
 
 
 def planners() -> None:
@@ -96,10 +97,22 @@ def hosts() -> None:
         rounds = [[throughput(*way) for way in ways.values()] for _ in range(7)]
         for name, rates in zip(ways, zip(*rounds)):
             print(f"{name}: {statistics.median(rates):.1f} Gbit/s")
-        create(first, "both", "--replicas", "2")
-        running(first, "both", 2)
-        both.cut(second)
-        show("tasks of a silent host run elsewhere", timed(lambda: running(first, "both", 2, without=node_id(second))))
+
+
+def silence() -> None:
+    with running_hosts(4) as four:
+        for engine in four.engines:
+            engine.load_busybox()
+        four.make_swarm(3)
+        for role, lost in (("worker", four[3]), ("leader", four[0])):
+            four[1].wait_for(lambda: four[1].out("node", "ls").count("Ready") == 4)
+            create(four[1], role, "--replicas", "12")
+            running(four[1], role, 12)
+            replaced = partial(running, four[1], role, 12, without=node_id(lost))
+            four.cut(lost)
+            show(f"the tasks of a silent {role} run elsewhere", timed(replaced))
+            four.mend(lost)
+            four[1].cli("service", "rm", role)
 
 
 def socket_in(path: str) -> socket.socket:
@@ -133,19 +146,41 @@ def nodes() -> None:
 
 
 async def many_workers(manager: Engine) -> None:
-    request = JoinSwarm(managers=("127.0.0.1",), token=manager.json("/swarm")["JoinTokens"]["Worker"])
-    before, assigned = memory(manager), set[str]()
+    swarm, network, key = manager.json("/swarm"), TlsNetwork(), certificates.new_key()
+    stranger = partial(dial, network, MANAGER, Credentials((swarm["TLSInfo"]["TrustRoot"],)))
+    addresses = NodeAddresses(local="127.0.0.1", listen="0.0.0.0:2377", advertise="127.0.0.1:2377")
+    request = AskToJoin(swarm["JoinTokens"]["Worker"], certificates.request_of(key), addresses, Availability.ACTIVE)
+    workers: list[Worker] = []
+    assigned = set[str]()
 
     def cpu_s() -> float:
-        return sum(map(int, Path(f"/proc/{manager.process.pid}/stat").read_text().split()[13:15])) / 100
+        return time.clock_gettime(~manager.process.pid << 3 | 2)  # as clock_getcpuclockid(3) does
 
-    async with trio.open_nursery() as nursery:
-        for _ in range(NODES):
-            await nursery.start(worker, request, assigned)
-        await trio.sleep(3)
+    async def at_rest(what: str, seconds: float = 2 * HEARTBEAT_S) -> None:
         used = cpu_s()
-        await trio.sleep(10)
-        print(f"{NODES} idle nodes: {(cpu_s() - used) * 10:.1f} % of a core, {memory(manager) - before:.0f} MiB")
+        await trio.sleep(seconds)
+        print(f"{what}: {(cpu_s() - used) * 100 / seconds:.2f} % of a core, {memory(manager):.1f} MiB", flush=True)
+
+    async def join() -> None:
+        async with contextlib.aclosing((await stranger()).frames) as frames:
+            await frames.send(request)
+            joined = await frames.receive(JOIN_REPLY)
+        workers.append(Worker(Credentials(joined.roots, key, joined.certificate)))
+
+    await at_rest("a manager alone", 2)
+    async with trio.open_nursery() as nursery:
+        while len(workers) < NODES:
+            async with trio.open_nursery() as joining:
+                for _ in range(50):
+                    joining.start_soon(join)
+        print(f"{NODES} nodes have joined: {memory(manager):.1f} MiB")
+        for worker in workers:
+            await nursery.start(worker.keep_session)
+        await trio.sleep(2)
+        await at_rest("with their sessions")
+        for worker in workers:
+            await nursery.start(worker.take_assignments, assigned)
+        await at_rest("serving the assignments of all of them too")
         began, used = time.monotonic(), cpu_s()
         manager.post("/services/create", msgspec.to_builtins(spec_of(replicas=1000)))
         while len(assigned) < 1000:
@@ -154,28 +189,31 @@ async def many_workers(manager: Engine) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def worker(request: JoinSwarm, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
-    network = TlsNetwork()
-    keys = (await ask_to_join(network, request, ())).keys
-    connect = partial(dial, network, ("127.0.0.1", 2377), Credentials(keys.roots, keys.node, keys.certificate))
-    session, link = (await connect()).frames, (await connect()).frames
-    await session.send(SessionHello())
-    await link.send(TasksHello())
+class Worker:
+    def __init__(self, keys: Credentials) -> None:
+        self._trust = TrustRoot(certificate=keys.roots[0])
+        self._dial = partial(dial, TlsNetwork(), MANAGER, keys)
 
-    async def beat() -> None:
-        while True:
-            await session.send(Report(NodeDescription(), "127.0.0.1"))
-            await session.receive(ORDERS)
-            await trio.sleep(HEARTBEAT_S)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(beat)
+    async def keep_session(self, task_status: trio.TaskStatus[None]) -> None:
+        plugins = tuple(("Log", f"driver{number}") for number in range(15))
+        description = NodeDescription(hostname="worker", plugins=plugins, trust=self._trust)
+        frames = (await self._dial()).frames
+        await frames.send(SessionHello())
+        await frames.receive(ORDERS)
         task_status.started()
         while True:
-            assigned.update(Assigned((await link.receive(TO_NODE)).items).all(TaskItem))
+            await frames.send(Report(description, "127.0.0.1"))
+            await trio.sleep((await frames.receive(ORDERS)).next_s)
+
+    async def take_assignments(self, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
+        frames = (await self._dial()).frames
+        await frames.send(TasksHello())
+        task_status.started()
+        while True:
+            assigned.update(Assigned((await frames.receive(TO_NODE)).items).all(TaskItem))
 
 
 if __name__ == "__main__":
-    for part in (planners, hosts, nodes):
+    for part in (planners, hosts, silence, nodes):
         if part.__name__ in (sys.argv[1:] or [part.__name__]):
             part()

@@ -12,7 +12,7 @@ import trio
 
 from engine.errors import Fault, PortError
 
-LOST_S = 5.0
+LOST_S = 4.0
 """A connection ends if the other machine does not acknowledge data for this long: it may have lost its power."""
 
 

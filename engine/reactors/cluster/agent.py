@@ -124,7 +124,7 @@ class Agent:
     async def _report(self, frames: Frames) -> None:
         """Report now, after a change of the certificate or the period, and once in each period."""
         while not self._leaving.is_set():
-            renewed, self._pause = self.identity.changed, trio.move_on_after(self._period_s)
+            renewed, self._pause = self.identity.changed, trio.move_on_at(trio.current_time() + self._period_s)
             await frames.send(self._state())
             with self._pause:
                 await renewed.wait()
@@ -143,6 +143,7 @@ class Agent:
             if silence.cancelled_caught:
                 raise PeerGone("the leader does not answer")
             if isinstance(orders, Heard):
+                self._pause.deadline = trio.current_time() + min(orders.next_s, self._period_s)
                 continue
             if isinstance(orders, Refused):
                 if not orders.leader:

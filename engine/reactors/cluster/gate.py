@@ -120,8 +120,9 @@ class Gate:
                     for message in messages:
                         if (message.sender, message.to) == (hello.sender, manager.log.id):
                             manager.log.node.receive(message)
-            except PeerGone:
+            except PeerGone as gone:
                 manager.log.node.hung_up(hello.sender)
+                await manager.sessions.lost(self._check_member(connection.identity).node_id, gone)
                 raise
             finally:
                 if self._incoming.get(hello.sender) is scope:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
-import weakref
 from typing import TYPE_CHECKING
 
 import trio
@@ -28,8 +27,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ishmael.swarm")
 MISSED_MAX = 3
 """After this many periods without a heartbeat, a node is down."""
-GATHER_S_PER_NODE = 0.002
-"""Each change of a node wakes all sessions, so a large cluster looks at its changes less often."""
+GATHER_S_PER_NODE = 0.0002
+"""The orders of all nodes are computed after each change of one, so a large cluster does that less often."""
+BATCHES = 5
+"""Nodes are told to report at this many moments of each period, because waking up costs more than a heartbeat."""
 REPORT_BYTES_MAX = 16 << 10
 BURST, REFILL_S = 30, 10.0
 """A node may cause this many events and certificates at once, and then one in this time: all managers keep them."""
@@ -42,7 +43,8 @@ SILENCE = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH})
 class Sessions:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
-        self._newest: weakref.WeakValueDictionary[NodeID, Frames] = weakref.WeakValueDictionary()
+        self._open: dict[_Session, None] = {}
+        self._newest: dict[NodeID, _Session] = {}
         self._addresses: tuple[int, tuple[str, ...]] = 0, ()
         self._heard: dict[NodeID, float] = {}
         self._last_warning = ""
@@ -66,22 +68,23 @@ class Sessions:
         if manager.views.nodes.get(node_id) is None:
             await frames.send(Refused(f"node {node_id} is not part of this swarm: it was removed"))
             return
-        self._newest[node_id] = frames
         frames.bytes_max = REPORT_BYTES_MAX
-        session = _Session(self, node_id, frames)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(session.listen, nursery.cancel_scope)
-            nursery.start_soon(session.follow)
-            nursery.start_soon(session.renew)
-            nursery.start_soon(self._end_with_leadership, nursery.cancel_scope)
-            await session.command()
-            nursery.cancel_scope.cancel()
-
-    async def _end_with_leadership(self, scope: trio.CancelScope) -> None:
-        node = self._manager.log.node
-        while node.may_decide:
-            await node.changed.wait()
-        scope.cancel()
+            session = self._newest[node_id] = _Session(self, node_id, frames, nursery)
+            self._open[session] = None
+            try:
+                session.update()
+                await session.listen()
+            except PeerGone as gone:
+                if self._newest.get(node_id) is session:
+                    del self._newest[node_id]
+                    await self.lost(node_id, gone)
+                raise
+            finally:
+                del self._open[session]
+                if self._newest.get(node_id) is session:
+                    del self._newest[node_id]
+            session.end()
 
     def _may_cost(self, node_id: NodeID) -> bool:
         """Take one from a node's allowance. If there is none, its next heartbeat says the same again."""
@@ -101,16 +104,6 @@ class Sessions:
                 logger.warning("the certificate of node %s is not renewed yet: %s", node_id, error.message)
             self._last_warning = error.message
             return b""
-
-    @property
-    def position(self) -> int:
-        return self._manager.log.application.position
-
-    async def changed(self, after: int) -> int:
-        """Return when orders may have changed since a position. Return the new position."""
-        await self._manager.next_event(after)
-        await trio.sleep(GATHER_S_PER_NODE * len(self._newest))
-        return self.position
 
     def orders(self, node_id: NodeID) -> Orders | None:
         """Return None for a node that is no longer part of the cluster."""
@@ -135,9 +128,11 @@ class Sessions:
         return self._addresses[1]
 
     async def take(self, node_id: NodeID, report: Report) -> bool:
-        """Return whether the node leaves."""
+        """Return whether the session is over."""
         self._heard[node_id] = trio.current_time()
         at = self._manager.now_ns()
+        if not self._manager.log.node.may_decide:
+            return True
         if report.leaving:
             await self._execute(ReportNodeDown(node_id=node_id, at=at, message=LEFT if report.has_left else STOPPED))
             return True
@@ -149,9 +144,10 @@ class Sessions:
             )
         return False
 
-    async def lost(self, node_id: NodeID, frames: Frames, gone: PeerGone) -> None:
-        """Report a node down at once if its host is silent, unless it has a newer session."""
-        if gone.errno in SILENCE and self._newest.get(node_id) is frames:
+    async def lost(self, node_id: NodeID, gone: PeerGone) -> None:
+        """A connection from a node has ended. The leader reports the node down at once if its host is silent, unless it
+        has a session. A former leader never had one: its connection for Raft tells its successor."""
+        if gone.errno in SILENCE and node_id not in self._newest and self._manager.log.node.may_decide:
             await self._execute(ReportNodeDown(node_id=node_id, at=self._manager.now_ns(), message=SILENT))
 
     async def _execute(self, command: ReportNodeReady | ReportNodeDown) -> None:
@@ -160,6 +156,19 @@ class Sessions:
             await self._manager.duties.execute(command, correlation="session")
 
     # -- all of them ---------------------------------------------------------------------------------------------------
+
+    async def follow(self) -> None:
+        """While this manager is the leader, send orders when they change. All sessions end with the call."""
+        try:
+            while True:
+                after = self._manager.log.application.position
+                for session in self._open:
+                    session.update()
+                await self._manager.next_event(after)
+                await trio.sleep(GATHER_S_PER_NODE * len(self._open))
+        finally:
+            for session in self._open:
+                session.end()
 
     async def watch(self) -> None:
         """While this manager is the leader, report nodes that do not respond. After a change of leader, each has three
@@ -181,59 +190,65 @@ class Sessions:
 
 
 class _Session:
-    """One node's session: its reports in one direction, orders in the other."""
+    """One node's session. A leader has thousands, so only `listen` has a task all the time."""
 
-    def __init__(self, sessions: Sessions, node_id: NodeID, frames: Frames) -> None:
+    def __init__(self, sessions: Sessions, node_id: NodeID, frames: Frames, nursery: trio.Nursery) -> None:
         self._sessions = sessions
         self._node_id = node_id
         self._frames = frames
-        self._request = self._certificate = b""
-        self._requested = trio.Event()
-        self._unanswered = False
-        self._position = sessions.position
-        self._wake = trio.Event()
+        self._nursery = nursery
+        self._given: Orders | None = None
+        self._certificate = b""
+        self._request = b""
+        self._is_sending = self._is_renewing = self._is_stale = False
 
-    async def listen(self, scope: trio.CancelScope) -> None:
+    def end(self) -> None:
+        self._nursery.cancel_scope.cancel()
+
+    async def listen(self) -> None:
         """Run until the node leaves."""
-        while True:
-            try:
-                report = await self._frames.receive(REPORT)
-            except PeerGone as gone:
-                await self._sessions.lost(self._node_id, self._frames, gone)
-                raise
-            if report.request:
-                self._request = report.request
-                self._requested.set()
-            self._unanswered = True
-            self._wake.set()
-            if await self._sessions.take(self._node_id, report):
-                scope.cancel()
+        while not await self._take(await self._frames.receive(REPORT)):
+            pass
 
-    async def renew(self) -> None:
+    async def _take(self, report: Report) -> bool:
+        self._request = report.request
+        if report.request and not self._is_renewing:
+            self._is_renewing = True
+            self._nursery.start_soon(self._renew)
+        if not (self._is_sending or report.leaving):  # Orders are an answer too.
+            self._is_sending, period_s = True, self._sessions.period_s
+            await self._frames.send(Heard(period_s - trio.current_time() % (period_s / BATCHES)))
+            self._sent()
+        return await self._sessions.take(self._node_id, report)
+
+    async def _renew(self) -> None:
         """Sign beside the heartbeats, because an external CA may be slow."""
-        while True:
-            await self._requested.wait()
-            self._requested = trio.Event()
-            self._certificate = await self._sessions.certificate_for(self._node_id, self._request)
-            self._wake.set()
+        while request := self._request:
+            self._request = b""
+            self._certificate = await self._sessions.certificate_for(self._node_id, request)
+            self.update()
+        self._is_renewing = False
 
-    async def follow(self) -> None:
-        """Look at the orders again after each change of the cluster or a node."""
-        while True:
-            self._position = await self._sessions.changed(self._position)
-            self._wake.set()
+    def update(self) -> None:
+        """Begin to send the node's orders if they have changed."""
+        self._is_stale = self._is_sending
+        if not self._is_sending:
+            orders = self._sessions.orders(self._node_id)
+            if orders is None or orders != self._given or self._certificate:
+                self._is_sending = True
+                self._nursery.start_soon(self._command)
 
-    async def command(self) -> None:
-        """Send orders whenever they have changed, until the node is removed."""
-        given: Orders | None = None
-        while (orders := self._sessions.orders(self._node_id)) is not None:
-            certificate, self._certificate = self._certificate, b""
-            unanswered, self._unanswered = self._unanswered, False
-            if orders != given or certificate:
-                await self._frames.send(replace(orders, certificate=certificate))
-                given = orders
-            elif unanswered:
-                await self._frames.send(Heard())
-            await self._wake.wait()
-            self._wake = trio.Event()
-        await self._frames.send(Refused(f"node {self._node_id} was removed from the swarm"))
+    async def _command(self) -> None:
+        self._given = self._sessions.orders(self._node_id)
+        if self._given is None:
+            await self._frames.send(Refused(f"node {self._node_id} was removed from the swarm"))
+            self.end()
+            return
+        certificate, self._certificate = self._certificate, b""
+        await self._frames.send(replace(self._given, certificate=certificate))
+        self._sent()
+
+    def _sent(self) -> None:
+        self._is_sending = False
+        if self._is_stale:
+            self.update()

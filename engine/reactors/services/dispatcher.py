@@ -6,9 +6,7 @@ committed, so a node never gets an older state than it had, and a change of lead
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
-from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -19,15 +17,15 @@ from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.clock import Clock
-from engine.errors import PortError
+from engine.errors import PortError, ungrouped
 from engine.eventlog.replicated import NO_LEADER, ClusterLog
 from engine.peers.frames import Frames, LogsWanted
-from engine.peers.task_frames import ERROR_LENGTH_MAX, FROM_NODE, QUIET_S, GuestAnswer, GuestReport, ItemChanges
+from engine.peers.task_frames import ERROR_LENGTH_MAX, FROM_NODE, QUIET_S, GuestAnswer, GuestReport, ItemChanges, ToNode
 from engine.planning.services.assignments import Assignments
 from engine.planning.services.items import AnyItem
 from engine.planning.services.specs import require
 from engine.projections.cluster import ClusterViews
-from engine.reactors.services.waiting import Notifier, log_grows, until_first
+from engine.reactors.services.waiting import log_grows, until_first
 
 ITEMS_AT_ONCE = 16
 """An item has up to 1 MB."""
@@ -39,6 +37,7 @@ NODES_AT_ONCE = 64
 GUEST_S = 0.02
 """The pause after each report of a guest, which limits how fast one node can fill the log."""
 MAIL_MAX = 256
+NO_CHANGES = ItemChanges({}, is_last=False)
 GUESTS_MAX = 1024
 """Of one node on one network: as many as a bridge has ports."""
 
@@ -55,7 +54,7 @@ class Dispatcher:
 
     async def run(self) -> None:
         """Until cancelled."""
-        await until_first(self._follow, self._watch_leader)
+        await until_first(self._follow, self._watch_leader, self._show_life)
 
     async def _follow(self) -> None:
         application = self._log.application
@@ -63,12 +62,19 @@ class Dispatcher:
             after, began = application.position, trio.current_time()
             for number, link in enumerate(list(self._links.values()), 1):
                 if (items := self._assignments.of(link.node_id, link.items)) != link.items:
-                    link.items = items
-                    link.changed.notify()
+                    link.assign(items)
                 if number % NODES_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
             await trio.sleep(GATHER_S + min(trio.current_time() - began, 1.0))
             await log_grows(application.pump, after)
+
+    async def _show_life(self) -> None:
+        while True:
+            await trio.sleep(QUIET_S)
+            for number, link in enumerate(list(self._links.values()), 1):
+                link.post(NO_CHANGES)
+                if number % NODES_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
 
     async def _watch_leader(self) -> None:
         while True:
@@ -77,7 +83,7 @@ class Dispatcher:
                     await self._log.node.changed.wait()
             if patience.cancelled_caught:
                 for link in self._links.values():
-                    link.dropped.set()
+                    link.end()
             else:
                 await self._log.node.changed.wait()
 
@@ -93,33 +99,17 @@ class Dispatcher:
         if patience.cancelled_caught:
             raise PortError("serve assignments", NO_LEADER)
         if earlier := self._links.get(node_id):
-            earlier.dropped.set()
-        link = self._links[node_id] = _NodeLink(frames, node_id, self._assignments.of(node_id, {}))
-        try:
-            await until_first(partial(self._send, link), partial(self._receive, link), link.dropped.wait)
-        finally:
-            if self._links.get(node_id) is link:
-                del self._links[node_id]
-
-    async def _send(self, link: _NodeLink) -> None:
-        known: dict[str, AnyItem] = {}
-        is_first, sign_at = True, trio.current_time() + QUIET_S
-        while True:
-            changed, items = link.changed.next, link.items
-            changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in known if key not in items]
-            changes += [(key, item) for key, item in items.items() if known.get(key) != item]
-            for start in range(0, max(len(changes), is_first), ITEMS_AT_ONCE):
-                end = start + ITEMS_AT_ONCE
-                await link.frames.send(ItemChanges(dict(changes[start:end]), is_last=end >= len(changes)))
-            known, is_first = items, False
-            while link.mail:
-                await link.frames.send(link.mail.popleft())
-            while not changed.is_set():
-                with trio.move_on_at(sign_at) as quiet:
-                    await changed.wait()
-                if quiet.cancelled_caught:
-                    await link.frames.send(ItemChanges({}, is_last=False))
-                    sign_at = trio.current_time() + QUIET_S
+            earlier.end()
+        with ungrouped():
+            async with trio.open_nursery() as nursery:
+                link = self._links[node_id] = _NodeLink(frames, node_id, nursery)
+                try:
+                    link.assign(self._assignments.of(node_id, {}))
+                    await self._receive(link)
+                finally:
+                    link.end()
+                    if self._links.get(node_id) is link:
+                        del self._links[node_id]
 
     async def _receive(self, link: _NodeLink) -> None:
         """If a report cannot be recorded, the connection ends, and the node repeats it on the next one."""
@@ -172,16 +162,48 @@ class Dispatcher:
 
 
 class _NodeLink:
-    """items: its newest assignments. mail: other frames; those that a node does not take in time are dropped."""
+    """items: its newest assignments. A manager has thousands of links, so a task that sends exists only while there is
+    something to send."""
 
-    def __init__(self, frames: Frames, node_id: NodeID, items: dict[str, AnyItem]) -> None:
-        self.items = items
+    def __init__(self, frames: Frames, node_id: NodeID, nursery: trio.Nursery) -> None:
+        self.items: dict[str, AnyItem] = {}
         self.frames = frames
         self.node_id = node_id
-        self.mail: deque[GuestAnswer | LogsWanted] = deque(maxlen=MAIL_MAX)
-        self.changed = Notifier()
-        self.dropped = trio.Event()
+        self._nursery = nursery
+        self._sent: dict[str, AnyItem] | None = None
+        self._mail: list[ToNode] = []
+        self._is_sending = False
 
-    def post(self, message: GuestAnswer | LogsWanted) -> None:
-        self.mail.append(message)
-        self.changed.notify()
+    def end(self) -> None:
+        self._nursery.cancel_scope.cancel()
+
+    def assign(self, items: dict[str, AnyItem]) -> None:
+        self.items = items
+        self._begin_sending()
+
+    def post(self, message: ToNode) -> None:
+        """Messages that a node does not take in time are dropped."""
+        self._mail.append(message)
+        del self._mail[:-MAIL_MAX]
+        self._begin_sending()
+
+    def _begin_sending(self) -> None:
+        if not (self._is_sending or self._nursery.cancel_scope.cancel_called):
+            self._is_sending = True
+            self._nursery.start_soon(self._send, name="assignments")
+
+    async def _send(self) -> None:
+        while self._mail or self._sent is not self.items:
+            if self._sent is not self.items:
+                await self._send_changes()
+            if self._mail:
+                await self.frames.send(self._mail.pop(0))
+        self._is_sending = False
+
+    async def _send_changes(self) -> None:
+        known, self._sent = self._sent or {}, self.items
+        changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in known if key not in self.items]
+        changes += [(key, item) for key, item in self.items.items() if known.get(key) != item]
+        for start in range(0, max(len(changes), 1), ITEMS_AT_ONCE):
+            end = start + ITEMS_AT_ONCE
+            await self.frames.send(ItemChanges(dict(changes[start:end]), is_last=end >= len(changes)))

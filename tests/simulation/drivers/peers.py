@@ -6,6 +6,7 @@ Nothing is encrypted, but certificates are checked, by each machine's own clock.
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import math
 from collections import deque
@@ -103,7 +104,7 @@ class _End(trio.abc.Stream):
         self._owner, self._switch, self.host = owner, owner.switch, host
         self._inbox: deque[tuple[float, bytes]] = deque()
         self._waiting = trio.CancelScope()
-        self._breaks_at = math.inf
+        self._breaks_at = self._silent_at = math.inf
         self._closed = False
         self._earlier = b""
         owner.ends[self] = None
@@ -163,6 +164,8 @@ class _End(trio.abc.Stream):
                 at = now + RETRANSMIT_S
             with trio.CancelScope(deadline=min(at, self._breaks_at)) as self._waiting:
                 await trio.sleep_forever()
+        if self._silent_at <= now:
+            raise trio.BrokenResourceError("timed out") from OSError(errno.ETIMEDOUT, "no answer to keep-alive probes")
         raise trio.BrokenResourceError("connection reset")
 
     async def wait_send_all_might_not_block(self) -> None:
@@ -175,7 +178,8 @@ class _End(trio.abc.Stream):
         del self._owner.ends[self]
         self._break(-math.inf)
         if silently:
-            self.other._break(trio.current_time() + 4 * LOST_S)
+            self.other._silent_at = trio.current_time() + LOST_S
+            self.other._break(self.other._silent_at)
         else:
             self.other._put(b"")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -280,3 +281,13 @@ async def test_the_first_command_reaches_a_leader_that_had_lost_its_power(swarm:
         await follower.manager.log.node.hand_over()
         await swarm.come_to_rest()
     await create(follower, "after")
+
+
+@given(3, 1)
+async def test_a_leader_whose_host_is_silent_is_down_before_its_heartbeats_are_missed(swarm: Swarm) -> None:
+    """SWM-20."""
+    first, second, *_ = swarm.hosts
+    lost, first.down_s = first.status.node_id, math.inf
+    first.cut_power()
+    await trio.sleep(4.5)
+    assert [node["ID"] for node in await must(second, "GET", "/nodes") if node["Status"]["State"] == "down"] == [lost]
