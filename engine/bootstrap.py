@@ -305,7 +305,7 @@ def _drivers(
         network_plugins=partial(_network_plugins, plugins),
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
-        swarm=functools.cache(partial(_swarm_drivers, config, networking, id_map)),
+        swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
         checkpoints=_checkpoints(runtime) if config.experimental else None,
         begin=begin,
         end_processes=runtime.shutdown,
@@ -320,12 +320,17 @@ def _checkpoints(runtime: LinuxRuntime) -> Checkpoints:
     return LinuxCheckpoints(runtime)
 
 
-def _swarm_drivers(config: DaemonConfig, networking: LinuxNetworking, id_map: IdMap | None) -> SwarmDrivers:
+def _swarm_drivers(
+    config: DaemonConfig, networking: LinuxNetworking, plugins: HostPlugins, id_map: IdMap | None
+) -> SwarmDrivers:
     from engine.drivers.linux.memory_files import LinuxMemoryFiles
+    from engine.drivers.linux.volume.csi import CsiStorage
     from engine.drivers.ports.swarm import SwarmDrivers
 
     engine_id = roots.engine_id(config.data_root, SystemEntropy())
-    return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, engine_id, id_map))
+    return SwarmDrivers(
+        networking.overlays(), LinuxMemoryFiles(config.exec_root, engine_id, id_map), CsiStorage(plugins)
+    )
 
 
 def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:

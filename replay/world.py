@@ -10,6 +10,7 @@ from typing import Any
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
+from engine.aggregates.cluster_volume import ClusterVolumeState
 from engine.aggregates.config import ConfigState
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded
@@ -38,6 +39,7 @@ PEOPLE_KINDS = (
     "service",
     "task",
     "swarm_network",
+    "cluster_volume",
 )
 """Aggregates whose objects users name, in the order of the search. The others are ledgers."""
 
@@ -163,7 +165,7 @@ def names_of(state: Any) -> tuple[str, ...]:
             return (state.settings.name,) if state.settings.name else ()
         case VolumeState():
             return (state.name,)
-        case NodeState() | SecretState() | ConfigState() | ServiceState() | SwarmNetworkState():
+        case NodeState() | SecretState() | ConfigState() | ServiceState() | SwarmNetworkState() | ClusterVolumeState():
             return (state.name,) if state.name else ()
         case ImageState():
             return tuple(familiar(reference) for reference in sorted(state.references))

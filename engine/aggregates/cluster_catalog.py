@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import service, swarm_network, task
+from engine.aggregates import cluster_volume, service, swarm_network, task
 from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, NAME, NODE, SECRET
 from engine.aggregates.decider import Decider
 
+CLUSTER_VOLUME = cluster_volume.DECIDER
 SERVICE = service.DECIDER
 SWARM_NETWORK = swarm_network.DECIDER
 TASK = task.DECIDER
 
 CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
     CLUSTER,
+    CLUSTER_VOLUME,
     CONFIG,
     NAME,
     NODE,

@@ -22,6 +22,7 @@ class NameKind(enum.Enum):
     SECRET = "secret"  # noqa: S105 - the word, not a password
     CONFIG = "config"
     SERVICE = "service"
+    VOLUME = "volume"
 
 
 class NameCommand(Command, frozen=True, kw_only=True):
@@ -110,7 +111,7 @@ def _taken(command: ReserveName, owner: str) -> str:
         case NameKind.SERVICE:
             words = f"name conflicts with an existing object: service {command.name} already exists"
             return f"rpc error: code = AlreadyExists desc = {words}"
-        case NameKind.SECRET | NameKind.CONFIG:
+        case NameKind.SECRET | NameKind.CONFIG | NameKind.VOLUME:
             return f"rpc error: code = AlreadyExists desc = {command.kind.value} {command.name} already exists"
         case _:
             assert_never(command.kind)

@@ -76,6 +76,15 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     failures: tuple[tuple[NodeID, int], ...] = ()
 
 
+class VolumeAttachment(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster volume that a task has got for one of its mounts. source: a name, or `group:` and a group."""
+
+    id: str
+    source: str
+    target: str
+    read_only: bool
+
+
 Claims = Mapping[str, int]
 """What a task takes of its node: `cpu` (billionths), `memory` (bytes), `port:80/tcp`, and generic resources as
 `resource:SSD` or, for a named one, `resource:GPU=uuid`."""
@@ -111,6 +120,7 @@ class AssignTask(TaskCommand, frozen=True, kw_only=True):
     node_id: NodeID
     claims: Claims
     addresses: NetworkAddresses
+    volumes: tuple[VolumeAttachment, ...] = ()
 
 
 class WantTask(TaskCommand, frozen=True, kw_only=True):
@@ -150,6 +160,7 @@ class TaskAssigned(Event, frozen=True, kw_only=True):
     node_id: NodeID
     claims: Mapping[str, int] = {}
     addresses: Mapping[str, tuple[str, ...]] = {}
+    volumes: tuple[VolumeAttachment, ...] = ()
 
 
 class TaskWanted(Event, frozen=True, kw_only=True):
@@ -220,6 +231,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node_id: NodeID = NodeID("")
     claims: Mapping[str, int] = {}
     addresses: Mapping[str, tuple[str, ...]] = {}
+    volumes: tuple[VolumeAttachment, ...] = ()
     seen: Observation = Observation(phase=Phase.PENDING)
     version: int = 0
     created_at: int = 0
@@ -283,7 +295,7 @@ def evolve(state: TaskState, event: TaskEvent) -> TaskState:
             )
         case TaskAssigned():
             state = replace(state, node_id=event.node_id, claims=event.claims, addresses=event.addresses)
-            return replace(state, seen=Observation(phase=Phase.ASSIGNED), seen_at=event.at)
+            return replace(state, volumes=event.volumes, seen=Observation(phase=Phase.ASSIGNED), seen_at=event.at)
         case TaskWanted():
             return replace(state, desired=event.desired, given_up=event.given_up)
         case TaskReported() | TaskEnded():
@@ -318,7 +330,15 @@ def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
         case AssignTask():
             if state.status is not TaskStatus.PENDING:
                 raise refused("FailedPrecondition", f"task {state.id} does not wait for a node")
-            return (TaskAssigned(at=at, node_id=command.node_id, claims=command.claims, addresses=command.addresses),)
+            return (
+                TaskAssigned(
+                    at=at,
+                    node_id=command.node_id,
+                    claims=command.claims,
+                    addresses=command.addresses,
+                    volumes=command.volumes,
+                ),
+            )
         case WantTask():
             if command.desired.rank <= state.desired.rank:
                 return ()

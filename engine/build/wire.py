@@ -184,6 +184,8 @@ def _entry(field: _Field, raw: bytes, budget: Budget, depth: int) -> tuple[str, 
     """Return one entry of a map, which is a message with a key and a value; missing ones have their type's default."""
     found: Mapping[int, Any] = {number: item for number, _, item in _elements(raw, budget)}
     empty: Any = 0 if field.kind in "iut" else b""
+    if not isinstance(found.get(2, empty), type(empty)):
+        raise ValueError("a value of a map has an unexpected wire type")  # noqa: TRY004 - the input is wrong
     return _scalar("s", _text(found.get(1, b""))), _value(field, found.get(2, empty), budget, depth)
 
 

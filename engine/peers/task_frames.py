@@ -55,6 +55,14 @@ class GuestAnswer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     words: str = ""
 
 
+class VolumeReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The node has unmounted a cluster volume, or has failed to. serial: of its publication."""
+
+    volume_id: ShortText
+    serial: int
+    error: Annotated[str, msgspec.Meta(max_length=ERROR_LENGTH_MAX)] = ""
+
+
 class LogLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """lines: (text, stream, time, attributes). error: why the task's log cannot be read. The receiver answers each
     frame with `true` when it has passed it on. None instead of a frame ends the node's logs."""
@@ -66,6 +74,7 @@ class LogLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 ToNode = ItemChanges | GuestAnswer | LogsWanted | Refused
 TO_NODE: msgspec.msgpack.Decoder[ToNode] = msgspec.msgpack.Decoder(ToNode)
-FROM_NODE: msgspec.msgpack.Decoder[TaskReports | GuestReport] = msgspec.msgpack.Decoder(TaskReports | GuestReport)
+FromNode = TaskReports | GuestReport | VolumeReport
+FROM_NODE: msgspec.msgpack.Decoder[FromNode] = msgspec.msgpack.Decoder(FromNode)
 LOG_LINES: msgspec.msgpack.Decoder[LogLines | None] = msgspec.msgpack.Decoder(LogLines | None)
 RECEIPT = msgspec.msgpack.Decoder(bool)

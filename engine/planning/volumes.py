@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.config import HostConfig
 from engine.aggregates.values.ids import RESTRICTED_NAME
 from engine.aggregates.values.volume_drivers import VolumeDriver
 
@@ -48,3 +49,8 @@ def mount_options(
     """What a volume's options are to the driver local; None where they are its own."""
     found = drivers.get(driver)
     return found.local_options(options) if found is not None and found.local_options is not None else None
+
+
+def host_paths(host: HostConfig) -> tuple[str, ...]:
+    """Return the sources of a container's `--mount` and `--device`, among which are its cluster volumes."""
+    return (*(each.source for each in host.mounts or ()), *(each.path_on_host for each in host.devices or ()))

@@ -1,4 +1,4 @@
-"""The read models of a cluster's log: the cluster, its nodes, secrets, configs, services, tasks and networks.
+"""The read models of a cluster's log: the cluster, its nodes, secrets, configs, services, tasks, networks and volumes.
 
 Objects are found as in Docker: by full id, then by name, then by id prefix.
 """
@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from engine.aggregates import cluster, config, node, secret, service, swarm_network
+from engine.aggregates import cluster, cluster_volume, config, node, secret, service, swarm_network
 from engine.aggregates.cluster import ClusterState
+from engine.aggregates.cluster_volume import ClusterVolumeState
 from engine.aggregates.config import ConfigState
 from engine.aggregates.decider import Decider, Reason, Rejected
 from engine.aggregates.node import NodeState
@@ -42,7 +43,7 @@ class Named(States[S]):
         state = self.get(reference)
         if state is not None and is_shown(state):
             return state
-        kind = self._decider.name.removeprefix("swarm_")
+        kind = self._decider.name.removeprefix("swarm_").removeprefix("cluster_")
         found = [each for each in self if self.name_of(each) == reference and is_shown(each)]
         # A node chooses its own host name, which must not capture the short id of another.
         if reference and (not found or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
@@ -67,6 +68,7 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
     services: Named[ServiceState]
     tasks: TaskIndex
     networks: Named[SwarmNetworkState]
+    volumes: Named[ClusterVolumeState]
 
     @classmethod
     def empty(cls) -> ClusterViews:
@@ -77,19 +79,32 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
             services=Named(service.DECIDER, ServiceState, lambda state: state.name),
             tasks=TaskIndex(),
             networks=Named(swarm_network.DECIDER, SwarmNetworkState, lambda state: state.name),
+            volumes=Named(cluster_volume.DECIDER, ClusterVolumeState, lambda state: state.name),
             configs=Named(config.DECIDER, ConfigState, lambda state: state.name),
         )
 
     def all(self) -> tuple[Projection, ...]:
-        return (self.clusters, self.nodes, self.secrets, self.configs, self.services, self.tasks, self.networks)
+        return (
+            self.clusters,
+            self.nodes,
+            self.secrets,
+            self.configs,
+            self.services,
+            self.tasks,
+            self.networks,
+            self.volumes,
+        )
 
     def check_unreferenced(self, kind: str, object_id: str, name: str) -> None:
-        """Check that no service uses a secret or config. Raises Rejected."""
+        """Check that no service or volume uses a secret or config. Raises Rejected."""
         present = (each for each in self.services if each.is_present)
         users = [each.name for each in present if any(file.id == object_id for file in each.spec.container.references)]
         if users:
             words = f"is in use by the following service{'s' if len(users) > 1 else ''}: {', '.join(users)}"
             raise refused("InvalidArgument", f"{kind} '{name}' {words}")
+        for volume in self.volumes:
+            if any(each.secret == object_id for each in volume.settings.spec.secrets):
+                raise refused("InvalidArgument", f"{kind} '{name}' is in use by the following volume: {volume.name}")
 
     @property
     def cluster(self) -> ClusterState | None:

@@ -18,7 +18,7 @@ class TaskIndex(States[TaskState]):
         self._addresses: dict[str, set[str]] = {}
 
     def of(self, owner: str) -> Collection[TaskState]:
-        """Return the tasks of a service (oldest first) or of a node. Valid until the next event."""
+        """Return the tasks of a service (oldest first), a node or a cluster volume. Valid until the next event."""
         return self._owned.get(owner, {}).values()
 
     def revision_of(self, owner: str) -> int:
@@ -46,7 +46,7 @@ class TaskIndex(States[TaskState]):
         change = (after is not None and after.occupies) - (before is not None and before.occupies)
         if change:
             self._count(task, change)
-        for owner in filter(None, (task.service_id, task.node_id)):
+        for owner in filter(None, {task.service_id, task.node_id, *(each.id for each in task.volumes)}):
             owned = self._owned.setdefault(owner, {})
             owned[key], self._revisions[owner] = task, self.revision
             if after is None:

@@ -15,10 +15,11 @@ from replay.host_news import Log, owner_of
 from replay.reader import LogReader, UnknownEvent
 from replay.world import NotFoundError, names_of
 
-KINDS = ("service", "node", "secret", "config", "swarm_network", "task")
+KINDS = ("service", "node", "secret", "config", "swarm_network", "cluster_volume", "task")
 _LEDGERS = {
     "service": NameKind.SERVICE,
     "swarm_network": NameKind.NETWORK,
+    "cluster_volume": NameKind.VOLUME,
     "secret": NameKind.SECRET,
     "config": NameKind.CONFIG,
 }

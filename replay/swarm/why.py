@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from engine.aggregates import cluster, daemon, membership, node
+from engine.aggregates.cluster_catalog import CLUSTER_VOLUME
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.cluster import Role
 from replay import words
@@ -73,6 +74,8 @@ class SwarmStories:
         label = self.label(own[0].stream)
         if own[-1].event.NAME.endswith(".removed"):
             return self.story(own, f"{self.did(own[-1], f'removed {label}')}.")
+        if own[0].kind == CLUSTER_VOLUME.name and (trouble := state_of(self.log, CLUSTER_VOLUME, own[0].key).trouble):
+            return self.story(own, f"{label} waits for its plugin, which has failed: {trouble}.", failure=True)
         return self.story(own, f"{label} is there: {self.did(own[0], 'created it')}.")
 
     def _of_swarm(self, own: Sequence[Recorded]) -> Story:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
-from engine.aggregates import cluster, membership, node, service, swarm_network, task, task_file
+from engine.aggregates import cluster, cluster_volume, membership, node, service, swarm_network, task, task_file
 from engine.aggregates.decider import Event
 from engine.aggregates.values.service import ServiceSpec
 
@@ -24,6 +24,7 @@ _PLAIN: Mapping[type[Event], str] = {
     cluster.ClusterRootRotated: "root certificate and join tokens replaced",
     membership.MembershipForked: "went on as the only manager of its swarm",
     service.ServiceRemoveRequested: "asked to be removed",
+    cluster_volume.ClusterVolumeRemoveRequested: "asked to be removed",
     membership.MembershipLeft: "left its swarm",
 }
 
@@ -64,7 +65,7 @@ def of_swarm(event: Event) -> str:
         case task_file.FileUpdated():
             return f"updated{_labels(event.labels)}"
         case _:
-            return _PLAIN.get(type(event)) or _of_services(event)
+            return _PLAIN.get(type(event)) or _of_services(event) or _of_volumes(event)
 
 
 def _of_services(event: Event) -> str:
@@ -88,6 +89,23 @@ def _of_services(event: Event) -> str:
             return f"told to {verb}: {event.reason}"
         case task.TaskReported(seen=seen) | task.TaskEnded(seen=seen):
             return f"{seen.phase.value}: {seen.error}" if seen.error else seen.phase.value
+        case _:
+            return ""
+
+
+def _of_volumes(event: Event) -> str:
+    match event:
+        case cluster_volume.ClusterVolumeCreated():
+            return f"created with driver {event.settings.driver}"
+        case cluster_volume.ClusterVolumeProvisioned():
+            return f"provisioned as {event.info.volume_id}"
+        case cluster_volume.ClusterVolumeUpdated():
+            return f"updated: availability {event.availability}"
+        case cluster_volume.ClusterVolumeFailed():
+            return f"failed: {event.error}"
+        case cluster_volume.PublicationChanged(publication=now):
+            error = f": {now.error}" if now and now.error else ""
+            return f"{now.state.value if now else 'unpublished'} on node {event.node_id}{error}"
         case _:
             return ""
 

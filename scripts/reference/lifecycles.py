@@ -16,6 +16,7 @@ import msgspec
 
 from engine.aggregates import (
     build,
+    cluster_volume,
     config,
     image,
     membership,
@@ -131,6 +132,12 @@ OTHERS = (
         transitions=swarm_network.TRANSITIONS,
         begin=swarm_network.SwarmNetworkStatus.ABSENT,
         ends=frozenset({swarm_network.SwarmNetworkStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="cluster_volume",
+        transitions=cluster_volume.TRANSITIONS,
+        begin=cluster_volume.ClusterVolumeStatus.ABSENT,
+        ends=frozenset({cluster_volume.ClusterVolumeStatus.REMOVED}),
     ),
     Lifecycle(
         name="task",

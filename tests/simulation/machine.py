@@ -19,6 +19,7 @@ import trio
 from engine.aggregates.values.endpoints import PublishedPort
 from engine.drivers.ports.network import NetworkSpec
 from engine.drivers.ports.runtime import Exit
+from tests.simulation.drivers.csi import SimulatedStorage
 from tests.simulation.drivers.swarm import simulated_swarm_drivers
 
 Key = tuple[str, int, str]
@@ -148,7 +149,8 @@ class Machine:
         self.volumes: dict[str, bool] = {}
         """Name -> whether it is mounted."""
         self.blobs: dict[str, bytes] = {}
-        self.swarm = simulated_swarm_drivers()
+        self.cluster_storage = SimulatedStorage()
+        self.swarm = simulated_swarm_drivers(self.cluster_storage)
         self.begun: list[Key] = []
         self.ended: list[Ended] = []
         self.violations: list[str] = []
@@ -271,7 +273,8 @@ class Machine:
 
     def reboot(self) -> None:
         """Only the contents of the disk are kept."""
-        self.swarm = simulated_swarm_drivers()
+        self.cluster_storage.reboot()
+        self.swarm = simulated_swarm_drivers(self.cluster_storage)
         self.generation += 1
         for process in list(self.processes.values()):
             process.held = False

@@ -11,7 +11,7 @@ from engine.aggregates.cluster import ClusterState
 from engine.aggregates.node import AdmitNode, ReportNodeDown, ReportNodeReady, UpdateNode
 from engine.aggregates.service import CreateService, ServiceState, UpdateService
 from engine.aggregates.task import Phase, TaskState
-from engine.aggregates.values.cluster import SECOND_NS, ClusterID, NodeDescription, NodeID, NodeSpec, Role
+from engine.aggregates.values.cluster import SECOND_NS, ClusterID, CsiNode, NodeDescription, NodeID, NodeSpec, Role
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.service import Revision, ServiceSpec
 from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
@@ -53,6 +53,7 @@ class ModelSwarm(ClusterModel):
             architecture="x86_64",
             nano_cpus=2 * 10**9,
             plugins=(("Network", "overlay"),),
+            csi=(CsiNode(plugin="san:latest", node_id=str(number), volumes_max=2, topology={"zone": str(number)}),),
             generic_resources={"GPU=a": 1, "GPU=b": 1},
         )
         address = f"192.168.{number >> 8}.{number & 255}"

@@ -177,6 +177,15 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     labels: Mapping[str, str] = {}
 
 
+class CsiNode(msgspec.Struct, frozen=True, kw_only=True):
+    """What a CSI plugin says of its node. node_id: its own name for it. volumes_max: 0 for no limit."""
+
+    plugin: str
+    node_id: str
+    volumes_max: int = 0
+    topology: Mapping[str, str] = {}
+
+
 class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     """A node's description of itself. plugins: (type, name). trust: the root certificate that it trusts.
     data_address: for the traffic of containers. generic_resources: amounts by kind; a named one is `GPU=name`: 1."""
@@ -194,3 +203,4 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     tunnel_key: bytes = b""
     """Public, for encrypted networks; b"" if the node's kernel has no WireGuard."""
     generic_resources: Mapping[str, int] = {}
+    csi: tuple[CsiNode, ...] = ()

@@ -1,9 +1,10 @@
-"""`/volumes/...`: create, list, inspect, delete, prune (VOL-01 to VOL-05)."""
+"""`/volumes/...`: create, list, inspect, delete, prune (VOL-01 to VOL-05), and cluster volumes (VOL-12)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 from quart import Blueprint, Response
@@ -15,17 +16,22 @@ from engine.aggregates.values.volume_drivers import LOCAL, PLUGIN
 from engine.aggregates.volume import CreateVolume, RemoveVolume, ReportVolumeRemoved, VolumeState, VolumeStatus
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
-from engine.api.http.app import not_implemented
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.operations import plugin_drivers
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, record_prune
 from engine.api.params import Query, cause_of
+from engine.api.routes.swarm import current, version_of
 from engine.api.shapes import volumes as shapes
 from engine.errors import Fault, PortError
 from engine.planning.volumes import check_driver, check_name, mount_options
 
+if TYPE_CHECKING:
+    from engine.api.operations.cluster_volumes import ClusterVolumes
+
+CLUSTER_SINCE = (1, 42)
+NO_SWARM = "volume update only valid for cluster volumes, but swarm is unavailable"
 ANONYMOUS_LABEL = "com.docker.volume.anonymous"
 LIST_FILTERS = frozenset({"dangling", "name", "driver", "label"})
 REMOVE_DEADLINE_S = 120.0
@@ -42,11 +48,15 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def list_volumes() -> Response:
         foreign, warnings = ([], []) if "at" in request.args else await plugin_drivers.listed(context)
         found = [verbs.shown(state) for state in verbs.filtered(Query.of(request).filters(), foreign)]
+        if "at" not in request.args and _manages(context):
+            found += (await _cluster(context)).listed(Query.of(request).filters())
         return json_response({"Volumes": found, "Warnings": warnings or None})
 
     @routes.post("/volumes/create")
     async def create() -> Response:
         body = await decode_body(request, shapes.CreateVolumeBody, required=False)
+        if body.cluster_volume_spec is not None and request.api_version >= CLUSTER_SINCE:
+            return json_response(await (await _cluster(context)).create(body), status=201)
         state = await verbs.create(body, cause_of(request))
         return json_response(verbs.shown(state), status=201)
 
@@ -62,12 +72,14 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def inspect(name: str) -> Response:
         if "at" in request.args:
             return json_response(verbs.shown(verbs.find(name)))
-        state = await plugin_drivers.find(context, name) or verbs.find(name)
-        return json_response(verbs.shown(state) | await plugin_drivers.details(context, state))
+        return json_response(await verbs.inspect(name))
 
     @routes.put("/volumes/<path:name>")
     async def update(name: str) -> Response:
-        raise not_implemented("updating cluster volumes")
+        if not _manages(context):
+            raise Rejected(Reason.UNAVAILABLE, NO_SWARM)
+        await (await _cluster(context)).update(name, version_of(Query.of(request), "swarm object"))
+        return empty(200)
 
     @routes.delete("/volumes/<path:name>")
     async def delete(name: str) -> Response:
@@ -75,6 +87,18 @@ def blueprint(context: ApiContext) -> Blueprint:
         return empty(204)
 
     return routes
+
+
+def _manages(context: ApiContext) -> bool:
+    return context.swarm is not None and context.swarm.status.manages and request.api_version >= CLUSTER_SINCE
+
+
+async def _cluster(context: ApiContext) -> ClusterVolumes:
+    """Raises Rejected if this node is not a manager."""
+    manager = await current(context)
+    from engine.api.operations.cluster_volumes import ClusterVolumes
+
+    return ClusterVolumes(context, manager)
 
 
 class VolumeRoutes:
@@ -86,6 +110,19 @@ class VolumeRoutes:
 
     def find(self, name: str) -> VolumeState:
         return self._context.views.volumes.find(name)
+
+    async def inspect(self, name: str) -> dict[str, object]:
+        """A volume of this node hides a cluster volume of the same name."""
+        context = self._context
+        state = await plugin_drivers.find(context, name)
+        if state is None and (cluster := await self._cluster_for(name)) and cluster.find(name):
+            return cluster.inspect(name)
+        state = state or self.find(name)
+        return self.shown(state) | await plugin_drivers.details(context, state)
+
+    async def _cluster_for(self, name: str) -> ClusterVolumes | None:
+        context = self._context
+        return await _cluster(context) if context.views.volumes.get(name) is None and _manages(context) else None
 
     def filtered(self, filters: Filters, foreign: Iterable[VolumeState]) -> list[VolumeState]:
         filters.validate(LIST_FILTERS)
@@ -102,8 +139,6 @@ class VolumeRoutes:
 
     async def create(self, body: shapes.CreateVolumeBody, cause: Cause) -> VolumeState:
         """VOL-01: return the new volume, or the existing one with this name."""
-        if body.cluster_volume_spec is not None:
-            raise Rejected(Reason.UNAVAILABLE, "This node is not a swarm manager.")
         name, labels = body.name, dict(body.labels or {})
         if not name:
             name = self._context.entropy.hex_id()
@@ -133,6 +168,9 @@ class VolumeRoutes:
         """force ignores a missing volume, and forgets one whose plugin fails, but not one in use (VOL-04)."""
         context, volume = self._context, VolumeName(name)
         await plugin_drivers.adopt(context, name, cause)
+        if (cluster := await self._cluster_for(name)) and (found := cluster.find(name)):
+            await cluster.remove(found, force=force)
+            return
         try:
             await self.remove(self.find(name), cause)
         except Rejected as error:

@@ -9,7 +9,7 @@ import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.node import NodeState
-from engine.aggregates.values.cluster import Availability, NodeSpec, Role
+from engine.aggregates.values.cluster import Availability, CsiNode, NodeSpec, Role
 from engine.api.shapes.swarm import meta, tls
 
 
@@ -71,7 +71,18 @@ def _description(state: NodeState) -> dict[str, Any]:
         "Resources": {"NanoCPUs": said.nano_cpus, "MemoryBytes": said.memory_bytes, **generic},
         "Engine": engine,
         "TLSInfo": tls(said.trust),
+        **({"CSIInfo": list(map(_csi, said.csi))} if said.csi else {}),
     }
+
+
+def _csi(said: CsiNode) -> dict[str, object]:
+    fields = {
+        "PluginName": said.plugin,
+        "NodeID": said.node_id,
+        "MaxVolumesPerNode": said.volumes_max,
+        "AccessibleTopology": {"Segments": said.topology} if said.topology else None,
+    }
+    return {name: value for name, value in fields.items() if value}
 
 
 def generic_resources(amounts: Mapping[str, int]) -> list[object]:

@@ -112,6 +112,7 @@ class ServiceShapes:
                     for each in networks
                 ],
                 GenericResources=generic_resources(generic_claims(state.claims)),
+                Volumes=[{"ID": each.id, "Source": each.source, "Target": each.target} for each in state.volumes],
                 JobIteration=service.spec.mode.is_job and {"Index": state.revision - 1},
             ),
         }

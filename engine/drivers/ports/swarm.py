@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.data_path import DataPath, VirtualIPs
+from engine.drivers.ports.csi import ClusterStorage
 
 
 class Overlays(Protocol):
@@ -50,3 +51,4 @@ class MemoryFiles(Protocol):
 class SwarmDrivers(NamedTuple):
     overlays: Overlays
     files: MemoryFiles
+    storage: ClusterStorage

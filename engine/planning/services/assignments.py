@@ -9,6 +9,9 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 
+from msgspec.structs import replace
+
+from engine.aggregates.cluster_volume import PublishState
 from engine.aggregates.decider import Rejected
 from engine.aggregates.node import NodeState
 from engine.aggregates.service import ServiceState
@@ -31,10 +34,12 @@ from engine.planning.services.items import (
     PortsItem,
     SpecItem,
     TaskItem,
+    VolumeItem,
     spec_key,
 )
 from engine.planning.services.networks import data_address, tunnel_key
 from engine.planning.services.templates import TaskTemplates
+from engine.planning.services.volumes import for_plugin
 from engine.projections.cluster import ClusterViews
 
 
@@ -50,6 +55,7 @@ class Assignments:
         self._on_network: dict[str, dict[str, AnyItem]] = {}
         self._visited: dict[str, set[str]] = {}
         self._peers = PeersItem()
+        self._volumes: tuple[int, dict[NodeID, dict[str, AnyItem]]] = 0, {}
 
     def of(self, node_id: NodeID, known: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
         """known: the last result for this node, whose specs and files never change and are not decrypted again."""
@@ -73,7 +79,19 @@ class Assignments:
             items |= self._on_network.get(network_id, {})
         if network_ids or self._everywhere:
             items[PEERS] = self._peers
-        return items
+        return items | self._published().get(node_id, {})
+
+    def _published(self) -> dict[NodeID, dict[str, AnyItem]]:
+        views = self._views
+        if self._volumes[0] != views.volumes.revision:
+            found: dict[NodeID, dict[str, AnyItem]] = {}
+            for volume in (each for each in views.volumes if each.publications):
+                opened = for_plugin(views, volume, self._decrypt)
+                for node_id, publication in volume.publications.items():
+                    shown = opened if publication.state is PublishState.PUBLISHED else replace(opened, secrets={})
+                    found.setdefault(node_id, {})[volume.id] = VolumeItem(volume=shown, publication=publication)
+            self._volumes = views.volumes.revision, found
+        return self._volumes[1]
 
     def _spec(self, revision: Revision) -> SpecItem:
         credentials = self._decrypt(revision.auth) if revision.auth is not None else b""

@@ -19,6 +19,7 @@ from engine.aggregates.values.cluster import SECOND_NS
 from engine.aggregates.values.cluster import TASK_LABEL as TASK_LABEL
 from engine.aggregates.values.config import (
     ContainerConfig,
+    Device,
     DriverConfig,
     EndpointConfig,
     EndpointIPAMConfig,
@@ -144,6 +145,22 @@ def container_request(
         network_mode=next(iter(endpoints), ""),
     )
     return Request(config=config, host=host, networking=NetworkingConfig(endpoints_config=endpoints))
+
+
+def with_volumes(request: Request, mounted: Sequence[tuple[str, bool]]) -> Request:
+    """mounted: for each mount of a cluster volume in turn, its path on the node and whether that is a block device."""
+    places, mounts, devices = iter(mounted), [], []
+    for mount in request.host.mounts or ():
+        if mount.type != "cluster":
+            mounts.append(mount)
+            continue
+        path, is_device = next(places)
+        if is_device:
+            access = "r" if mount.read_only else "rw"
+            devices.append(Device(path_on_host=path, path_in_container=mount.target, cgroup_permissions=access))
+        else:
+            mounts.append(replace(mount, type="bind", source=path))
+    return replace(request, host=replace(request.host, mounts=tuple(mounts), devices=tuple(devices) or None))
 
 
 def _host_config(spec: ServiceSpec) -> HostConfig:

@@ -7,6 +7,7 @@ from engine.aggregates.task import Phase, TaskState
 from engine.aggregates.values.cluster import HOUR_NS, SECOND_NS, Availability
 from engine.planning.services.constraints import broken_constraint
 from engine.planning.services.draft import Draft
+from engine.planning.services.volumes import volume_objection
 
 RETURN_NS = 15 * SECOND_NS
 """Containers outlive their engine. One that has stopped in order keeps its tasks if it returns within this time."""
@@ -37,7 +38,7 @@ def _objection(draft: Draft, task: TaskState) -> str:
     # An update that brings a new constraint moves the tasks at its own pace.
     if broken and (broken in draft.spec_of(task).placement.constraints or (update and update.completed_at)):
         return f"its node no longer satisfies {broken}"
-    return ""
+    return volume_objection(draft.views, task)
 
 
 def is_lost(draft: Draft, node: NodeState | None) -> bool:

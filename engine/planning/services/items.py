@@ -7,9 +7,11 @@ from typing import TypeVar
 
 import msgspec
 
+from engine.aggregates.cluster_volume import Publication
 from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import TaskState
 from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.cluster_volume import CsiVolume
 from engine.aggregates.values.data_path import DataPeer
 from engine.aggregates.values.service import PortConfig, ServiceSpec
 
@@ -38,6 +40,13 @@ class FileItem(_Item, frozen=True, kw_only=True):
 
     data: bytes
     templating: str = ""
+
+
+class VolumeItem(_Item, frozen=True, kw_only=True):
+    """Key: the id of a cluster volume. With its secrets, while it is published on the node."""
+
+    volume: CsiVolume
+    publication: Publication
 
 
 class NetworkItem(_Item, frozen=True, kw_only=True):
@@ -84,7 +93,7 @@ class PeersItem(_Item, frozen=True, kw_only=True):
 
 PEERS = "peers"
 RouteItem = NetworkItem | BackendsItem | PortsItem | PeersItem
-AnyItem = TaskItem | SpecItem | FileItem | RouteItem
+AnyItem = TaskItem | SpecItem | FileItem | VolumeItem | RouteItem
 ItemT = TypeVar("ItemT", bound=AnyItem)
 
 

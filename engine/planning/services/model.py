@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
+from engine.aggregates.cluster_volume import PublishState, call_done
 from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.node import NodeStatus
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
@@ -74,11 +75,10 @@ class ClusterModel:
         return bool(commands)
 
     def obey(self) -> bool:
-        """Let the nodes that are up report their tasks. Return whether any had news."""
+        """Let the nodes that are up report their tasks, and plugins their calls. Return whether any had news."""
         before, reports = len(self.log), []
         for task in self.views.tasks:
-            node = self.views.nodes.get(task.node_id)
-            if task.occupies and node is not None and node.status is NodeStatus.READY:
+            if task.occupies and self._is_up(task.node_id):
                 phase = Phase.READY if task.is_wanted else Phase.SHUTDOWN
                 if task.desired is Phase.RUNNING:
                     phase = self.behaviour(
@@ -86,10 +86,18 @@ class ClusterModel:
                     )
                 if phase is not task.seen.phase:
                     reports.append(
-                        ReportTask(task_id=task.id, at=self.now, node_id=node.id, seen=Observation(phase=phase))
+                        ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=Observation(phase=phase))
                     )
-        self.execute(*reports)
+        calls = [call_done(each, node_id, self.now) for each in self.views.volumes for node_id in each.publications]
+        self.execute(
+            *reports,
+            *(each for each in calls if each.state is not PublishState.UNMOUNTING or self._is_up(each.node_id)),
+        )
         return len(self.log) > before
+
+    def _is_up(self, node_id: str) -> bool:
+        node = self.views.nodes.get(node_id)
+        return node is not None and node.status is NodeStatus.READY
 
     def settle(self, until: int) -> None:
         """Go from deadline to deadline, until nothing more happens before a time."""

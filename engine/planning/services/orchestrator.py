@@ -21,6 +21,7 @@ from engine.planning.services.restarts import restart_ended, start_ready
 from engine.planning.services.rolling import advance_update, watch_update
 from engine.planning.services.scheduler import schedule
 from engine.planning.services.slots import fill_slots
+from engine.planning.services.volumes import plan_publications
 from engine.projections.cluster import ClusterViews
 
 PLANNERS = (evict, watch_update, restart_ended, fill_slots, advance_update, end_unattended, start_ready, schedule, reap)
@@ -64,6 +65,8 @@ class Orchestrator:
                 yield f"swarm_network:{network.id}", partial(self._plan_guests, network.id)
         for service in views.services:
             yield f"service:{service.id}", partial(self._plan, service.id)
+        if len(views.volumes):  # After the services, so that a task's successor can take over its publication.
+            yield "volumes", partial(plan_publications, views)
 
     def _plan_guests(self, network_id: str, _now: int) -> tuple[Command, ...]:
         network = self._views.networks.get(network_id)
@@ -90,4 +93,6 @@ class Orchestrator:
     def _inputs(self, service: ServiceState, *, lacks_resources: bool) -> object:
         views = self._views
         others = (views.tasks.revision, views.services.revision, views.networks.revision) if lacks_resources else ()
-        return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, others
+        mounts = (mount for each in service.revisions.values() for mount in each.spec.container.mounts)
+        volumes = views.volumes.revision if any(mount.type == "cluster" for mount in mounts) else 0
+        return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, volumes, others

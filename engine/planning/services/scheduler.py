@@ -6,15 +6,17 @@ a heap in each branch, so that a choice takes logarithmic time. Messages are tho
 
 from __future__ import annotations
 
+import functools
 import heapq
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 
 from engine.aggregates.decider import Rejected
 from engine.aggregates.network import NetworkSettings
 from engine.aggregates.node import NodeState
-from engine.aggregates.task import AssignTask, Claims, Phase, TaskState, TaskStatus
-from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.task import AssignTask, Claims, Phase, TaskState, TaskStatus, VolumeAttachment
+from engine.aggregates.values.cluster import NodeDescription, NodeID
 from engine.aggregates.values.network_drivers import is_encrypted
 from engine.aggregates.values.service import Amounts, DiscreteResource, Placement, ServiceSpec
 from engine.planning.services.allocator import AddressBook, allocate_endpoint
@@ -22,6 +24,8 @@ from engine.planning.services.constraints import broken_constraint, has_platform
 from engine.planning.services.draft import Draft
 from engine.planning.services.networks import data_address, tunnel_key
 from engine.planning.services.restarts import FAILURES_NS
+from engine.planning.services.templates import TaskTemplates
+from engine.planning.services.volumes import VolumeBook
 
 FAILURES_MAX = 5
 """A node on which a service has failed this often in five minutes is its last choice."""
@@ -55,6 +59,8 @@ class Needs:
 
     def __init__(self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = ()) -> None:
         self.placement = placement
+        self.volumes_on: Callable[[NodeState], tuple[VolumeAttachment, ...] | str] = lambda _: ()
+        """Returns the cluster volumes that the next task would get on a node, or why it would not."""
         self._tunnels = spec.needs_ingress or any(each.driver == "overlay" for each in networks)
         self._encrypts = any(each.driver == "overlay" and is_encrypted(each.options) for each in networks)
         self._reserved = spec.resources.reservations or Amounts()
@@ -92,6 +98,8 @@ class Needs:
             return "host-mode port already in use on {}"
         if 0 < placement.max_replicas <= candidate.replicas:
             return "max replicas per node limit exceed"
+        if isinstance(reason := self.volumes_on(node), str):
+            return "cannot fulfill requested CSI volume mounts on {}: " + reason
         return claims | dict.fromkeys(self._ports, 1)
 
     def _resources(self, candidate: Candidate) -> dict[str, int] | None:
@@ -117,7 +125,10 @@ class Needs:
     def explain(self, candidates: Iterable[Candidate]) -> str:
         """Return which filter has refused how many nodes."""
         refusals = Counter(found for each in candidates if isinstance(found := self.claims_on(each), str))
-        parts = [words.format("1 node" if count == 1 else f"{count} nodes") for words, count in refusals.most_common()]
+        parts = [
+            words.replace("{}", "1 node" if count == 1 else f"{count} nodes", 1)
+            for words, count in refusals.most_common()
+        ]
         return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"
 
 
@@ -157,8 +168,9 @@ def schedule(draft: Draft) -> None:
         allocate_endpoint(draft, book)
         pending = _pending(draft)
         candidates = _candidates(draft) if pending else {}
+        volumes = functools.cache(partial(VolumeBook, draft.views))
         for revision in sorted({task.revision for task in pending}):
-            _place(draft, [task for task in pending if task.revision == revision], candidates, book)
+            _place(draft, [task for task in pending if task.revision == revision], candidates, book, volumes)
     except Rejected as shortage:
         draft.lacks_resources = True
         for task in draft.limited(task for task in _pending(draft) if not task.seen.error.startswith("no suitable")):
@@ -181,15 +193,28 @@ def _candidates(draft: Draft) -> dict[str, Candidate]:
     }
 
 
-def _place(draft: Draft, tasks: Sequence[TaskState], candidates: Mapping[str, Candidate], book: AddressBook) -> None:
+def _place(
+    draft: Draft,
+    tasks: Sequence[TaskState],
+    candidates: Mapping[str, Candidate],
+    book: AddressBook,
+    volumes: Callable[[], VolumeBook],
+) -> None:
     """tasks: of one revision. Raises Rejected if a network has no address left."""
     spec, placement = draft.spec_of(tasks[0]), draft.service.spec.placement
     networks = filter(None, map(draft.views.networks.get, spec.network_ids))
     needs = Needs(spec, placement, [network.settings for network in networks])
-    tree = SpreadTree(list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences])
-    refusal = ""
+    new_tree = partial(
+        SpreadTree, list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences]
+    )
+    tree, refusal, last_mounts = new_tree(), "", None
+    has_volumes = any(mount.type == "cluster" for mount in spec.container.mounts)
     for task in draft.limited(tasks):
         among: Collection[Candidate] = candidates.values()
+        if has_volumes and (mounts := TaskTemplates(spec, task, NodeDescription()).cluster_mounts()) != last_mounts:
+            # With a source such as `data{{.Task.Slot}}`, the nodes that have refused one task may take the next.
+            tree, refusal, last_mounts = new_tree(), "", mounts
+            needs.volumes_on = partial(volumes().choose, mounts)
         if spec.mode.is_global:
             among = own = [candidates[task.slot]] if task.slot in candidates else []
             tree, refusal = SpreadTree(own, ()), ""
@@ -203,6 +228,13 @@ def _place(draft: Draft, tasks: Sequence[TaskState], candidates: Mapping[str, Ca
         except Rejected as shortage:
             draft.report(task, Phase.PENDING, shortage.message)
             raise
+        chosen = needs.volumes_on(candidates[found[0]].node)
+        assert not isinstance(chosen, str), "the node has passed this filter"
+        if chosen:
+            volumes().take(found[0], chosen)
         draft.apply(
-            task.slot, AssignTask(task_id=task.id, at=draft.now, node_id=found[0], claims=found[1], addresses=addresses)
+            task.slot,
+            AssignTask(
+                task_id=task.id, at=draft.now, node_id=found[0], claims=found[1], addresses=addresses, volumes=chosen
+            ),
         )

@@ -81,7 +81,7 @@ def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     if restart is not None:
         require(restart.delay_ns >= 0, "TaskSpec: restart-delay cannot be negative")
         require((restart.window or 0) >= 0, "TaskSpec: restart-window cannot be negative")
-        condition = _choice(restart.condition, ("any", "none", "on-failure"), 'invalid RestartCondition: "{}"')
+        condition = choice(restart.condition, ("any", "none", "on-failure"), 'invalid RestartCondition: "{}"')
         restart = replace(restart, condition=condition, max_attempts=restart.max_attempts or 0)
     require(not (spec.mode.is_job and spec.update_config), "Jobs may not have an update config")
     task = replace(
@@ -130,7 +130,7 @@ def with_defaults(spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, task_template=task, update_config=update, rollback_config=rollback)
 
 
-def _choice(word: str, allowed: Sequence[str], refusal: str) -> str:
+def choice(word: str, allowed: Sequence[str], refusal: str) -> str:
     """The first of the allowed words is the default."""
     if word and word.lower() not in allowed:
         raise Rejected(Reason.INVALID, refusal.format(word))
@@ -165,18 +165,18 @@ def _update(policy: UpdatePolicy) -> UpdatePolicy:
     require(
         0 <= policy.max_failure_ratio <= 1, "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1"
     )
-    action = _choice(policy.failure_action, ("pause", "continue", "rollback"), "unrecognized update failure action {}")
-    order = _choice(policy.order, ("stop-first", "start-first"), "unrecognized update order {}")
+    action = choice(policy.failure_action, ("pause", "continue", "rollback"), "unrecognized update failure action {}")
+    order = choice(policy.order, ("stop-first", "start-first"), "unrecognized update order {}")
     return replace(policy, failure_action=action, order=order)
 
 
 def _endpoint(endpoint: EndpointSpec) -> EndpointSpec:
-    mode = _choice(endpoint.mode, ("vip", "dnsrr"), 'invalid resolution mode: "{}"')
+    mode = choice(endpoint.mode, ("vip", "dnsrr"), 'invalid resolution mode: "{}"')
     ports = tuple(
         replace(
             port,
-            protocol=_choice(port.protocol, ("tcp", "udp", "sctp"), 'invalid protocol: "{}"'),
-            publish_mode=_choice(port.publish_mode, ("ingress", "host"), 'invalid publish mode: "{}"'),
+            protocol=choice(port.protocol, ("tcp", "udp", "sctp"), 'invalid protocol: "{}"'),
+            publish_mode=choice(port.publish_mode, ("ingress", "host"), 'invalid publish mode: "{}"'),
         )
         for port in endpoint.ports
     )
@@ -231,19 +231,25 @@ def _container(container: ContainerSpec) -> ContainerSpec:
     privileges = container.privileges or Privileges()
     if any((privileges.credential_spec or {}).values()):
         raise unsupported("credential specs")
-    _choice(
+    choice(
         (privileges.seccomp or Confinement()).mode, ("default", "unconfined", "custom"), 'invalid seccomp mode: "{}"'
     )
-    _choice((privileges.app_armor or Confinement()).mode, ("default", "disabled"), 'invalid AppArmor mode: "{}"')
+    choice((privileges.app_armor or Confinement()).mode, ("default", "disabled"), 'invalid AppArmor mode: "{}"')
     _check_references(container)
-    isolation = _choice(container.isolation, ("default",), "invalid isolation '{}' on linux")
+    isolation = choice(container.isolation, ("default",), "invalid isolation '{}' on linux")
     return replace(container, isolation=isolation, mounts=tuple(map(_mount, container.mounts)))
 
 
 def _mount(mount: Mount) -> Mount:
-    if mount.type == "cluster":
-        raise unsupported("cluster volumes")
-    return replace(mount, type=_choice(mount.type, ("bind", "volume", "tmpfs", "image"), 'invalid MountType: "{}"'))
+    kind = choice(mount.type, ("bind", "volume", "tmpfs", "image", "cluster"), 'invalid MountType: "{}"')
+    if kind == "cluster":
+        require(mount.source, "ContainerSpec: a cluster mount needs a volume or a group as its source")
+        require(
+            ".Node" not in mount.source.partition("{{")[2], "ContainerSpec: a cluster volume is chosen before its node"
+        )
+        options = (mount.bind_options, mount.volume_options, mount.image_options, mount.tmpfs_options)
+        require(not any(options), "ContainerSpec: a cluster mount cannot have the options of another type")
+    return replace(mount, type=kind)
 
 
 def _check_references(container: ContainerSpec) -> None:

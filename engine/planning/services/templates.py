@@ -48,6 +48,11 @@ class TaskTemplates:
         env = tuple(name + equals + self._expand(value, f"env {name}") for name, equals, value in pairs)
         return replace(container, env=env, hostname=self.hostname(), mounts=tuple(map(self._mount, container.mounts)))
 
+    def cluster_mounts(self) -> tuple[Mount, ...]:
+        """Return the mounts of cluster volumes, with their sources filled in."""
+        mounts = (each for each in self._spec.container.mounts if each.type == "cluster")
+        return tuple(replace(each, source=self._expand(each.source, "mount source")) for each in mounts)
+
     def hostname(self) -> str:
         return self._expand(self._spec.container.hostname, "hostname")
 

@@ -97,6 +97,9 @@ class Agent:
             if named or not self._leader:
                 await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
 
+    def report_now(self) -> None:
+        self._pause.cancel()
+
     async def say_goodbye(self) -> None:
         """Inform the leader that this node stops, and wait a moment until it has recorded that."""
         self._leaving.set()

@@ -70,6 +70,7 @@ class LeaderDuties:
             await self._manager.next_event(0)
         nursery.start_soon(self._keep_members, name="members")
         nursery.start_soon(self._manager.sessions.watch, name="heartbeats")
+        run_forever(nursery, "cluster volumes", self._manager.services.volumes.run)
         run_forever(nursery, "orders", self._manager.sessions.follow)
         manager = self._manager
         run_forever(

@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -52,6 +52,7 @@ from engine.reactors.cluster.news import ClusterNews
 from engine.reactors.cluster.sessions import Sessions
 from engine.reactors.cluster.settings import Settings
 from engine.reactors.services.manager_side import ManagerServices
+from engine.reactors.services.waiting import log_grows
 
 S = TypeVar("S")
 READ_S = 2.0
@@ -91,6 +92,7 @@ class Manager:
         self._context = context
         self._describe = describe
         self._found = found
+        self._identity_pause = trio.CancelScope()
         self._members_ever = MembersEver()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
         self._learned: dict[PeerID, str] = {}
@@ -295,10 +297,7 @@ class Manager:
 
     async def next_event(self, after: int) -> None:
         """Return when the cluster or one of its nodes has changed after a position."""
-        events = self.log.application.pump.subscribe(after, "cluster", "node")
-        async with contextlib.aclosing(cast(Any, events)) as changes:
-            async for _ in changes:
-                return
+        await log_grows(self.log.application.pump, after, "cluster", "node")
 
     # -- the directory of other managers (peers/connections.py) --------------------------------------------------------
 
@@ -337,6 +336,11 @@ class Manager:
 
     # -- this node in the log ------------------------------------------------------------------------------------------
 
+    def describe_again(self) -> None:
+        """Report this node's description now."""
+        self.agent.report_now()
+        self._identity_pause.cancel()
+
     def readiness(self) -> ReportNodeReady:
         description = replace(self._describe(), trust=self.identity.trust)
         return ReportNodeReady(
@@ -346,10 +350,10 @@ class Manager:
     async def _keep_identity(self) -> None:
         """Apply the log's data about roots, locks and nodes, until cancelled."""
         while True:
-            after = self.log.application.position
+            after, self._identity_pause = self.log.application.position, trio.move_on_after(RENEWAL_CHECK_S)
             with contextlib.suppress(Rejected):  # there is no log yet
                 await self.settle_identity()
-            with trio.move_on_after(RENEWAL_CHECK_S):
+            with self._identity_pause:
                 await self.next_event(after)
 
     async def settle_identity(self) -> None:

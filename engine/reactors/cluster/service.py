@@ -8,14 +8,12 @@ not know: the tasks of managers and workers (manager.py, worker.py), HTTP.
 
 from __future__ import annotations
 
-import hmac
 import logging
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
-from msgspec.structs import replace
 
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
@@ -32,7 +30,7 @@ from engine.aggregates.membership import (
     ReportManagers,
     ReportRole,
 )
-from engine.aggregates.values.cluster import NodeDescription, NodeID
+from engine.aggregates.values.cluster import NodeID
 from engine.bulkhead import run_forever
 from engine.drivers.ports.network import Networks
 from engine.errors import LogDamaged, PortError, ungrouped
@@ -58,6 +56,7 @@ from engine.reactors.tasks import log_failure
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.peers.frames import Orders
+    from engine.reactors.cluster.description import SelfDescription
     from engine.reactors.cluster.identity import NodeIdentity
     from engine.reactors.cluster.manager import Manager
     from engine.reactors.cluster.worker import Worker
@@ -129,7 +128,7 @@ class SwarmService:
         if self._membership.joined:
             from engine.aggregates.values.data_path import DataPath
 
-            overlays, files = self._context.ports.swarm()
+            overlays, files, _ = self._context.ports.swarm()
             await overlays.apply(DataPath())
             for owner in files.owners():
                 files.discard(owner)
@@ -428,18 +427,12 @@ class SwarmService:
     async def _start(
         self, membership: MembershipState, identity: NodeIdentity, *, found: bool = False
     ) -> Manager | Worker:
+        from engine.reactors.cluster.description import SelfDescription
         from engine.reactors.cluster.manager import Manager
         from engine.reactors.cluster.worker import Worker
 
-        # Derived from the key of the node's certificate, so it is kept, locked and discarded with that one.
-        tunnel_key = await self._context.ports.swarm().overlays.use_key(
-            hmac.digest(identity.keys.node, b"WireGuard", "sha256")
-        )
-
-        def describe() -> NodeDescription:
-            address = membership.addresses.data_path or split_address(membership.addresses.advertise, PORT)[0]
-            return replace(self._support.describe(), data_address=address, tunnel_key=tunnel_key)
-
+        describe = SelfDescription(self._context, self._support.describe, membership.addresses)
+        await describe.use_key(identity.keys.node)
         part: Manager | Worker
         if membership.peer:
             part = Manager(
@@ -448,11 +441,13 @@ class SwarmService:
         else:
             part = Worker(self._context, membership, identity, describe, self.take_orders)
         self._stopping, self._ended = trio.Event(), trio.Event()
-        await self._nursery.start(self._run, part, membership.node_id)
+        await self._nursery.start(self._run, part, membership.node_id, describe)
         self._part = part
         return part
 
-    async def _run(self, part: Manager | Worker, node_id: NodeID, task_status: trio.TaskStatus[None]) -> None:
+    async def _run(
+        self, part: Manager | Worker, node_id: NodeID, description: SelfDescription, task_status: trio.TaskStatus[None]
+    ) -> None:
         """Run until stopped, or until the cluster's log is found damaged, which ends only this role and not the
         engine."""
         from engine.reactors.services.task_agent import TaskAgent
@@ -462,6 +457,7 @@ class SwarmService:
             with ungrouped():
                 async with part.running(), trio.open_nursery() as nursery:
                     run_forever(nursery, "tasks", tasks.run)
+                    run_forever(nursery, "description", partial(description.run, part.describe_again))
                     started, self.guests = True, tasks.guests
                     task_status.started()
                     await self._stopping.wait()

@@ -43,6 +43,10 @@ class Worker:
         """Why the leader does not hear from this node; "" if it does."""
         return self.agent.trouble
 
+    def describe_again(self) -> None:
+        """Report this node's description now."""
+        self.agent.report_now()
+
     async def prepared(self) -> None:
         """Return when it is prepared."""
         await self.agent.admitted.wait()

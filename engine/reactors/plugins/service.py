@@ -29,6 +29,7 @@ from engine.drivers.ports.registry import Credentials
 from engine.drivers.ports.runtime import Exit
 from engine.errors import PortError
 from engine.planning.plugin_requests import PluginPull, plugin_name
+from engine.planning.volumes import host_paths
 from engine.reactors.base import ReactorContext
 from engine.reactors.images import messages
 from engine.reactors.tasks import log_failure
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from engine.reactors.plugins.process import PluginProcess
 
 logger = logging.getLogger("ishmael.plugins")
-_UNSUPPORTED = frozenset({"csinode", "csicontroller", "secretprovider"})
+_UNSUPPORTED = frozenset({"secretprovider"})
 
 
 class PluginService:
@@ -286,8 +287,15 @@ class PluginService:
             used |= {self._config.log_driver, *(volume.driver for volume in views.volumes)}
             used |= {name for each in views.networks for name in (each.settings.driver, each.settings.ipam_plugin)}
             used |= {each.host.log_config.type for each in views.containers if each.alive or each.starting}
+            if self._has_mounts(state):
+                used.add(state.name)
         if used.intersection(_names(state)):
             raise Rejected(Reason.CONFLICT, f"plugin {state.name} is in use")
+
+    def _has_mounts(self, state: p.PluginState) -> bool:
+        """Whether a running container has one of the plugin's cluster volumes."""
+        running = (each for each in self._context.views.containers if each.alive or each.starting)
+        return any(f"/{state.plugin_id}/" in path for each in running for path in host_paths(each.host))
 
     @contextlib.asynccontextmanager
     async def _change(self) -> AsyncIterator[None]:

@@ -6,11 +6,13 @@ committed, so a node never gets an older state than it had, and a change of lead
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.cluster_volume import PublishState, call_done
 from engine.aggregates.decider import Cause, Command, Rejected
 from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
@@ -20,7 +22,16 @@ from engine.clock import Clock
 from engine.errors import PortError, ungrouped
 from engine.eventlog.replicated import NO_LEADER, ClusterLog
 from engine.peers.frames import Frames, LogsWanted
-from engine.peers.task_frames import ERROR_LENGTH_MAX, FROM_NODE, QUIET_S, GuestAnswer, GuestReport, ItemChanges, ToNode
+from engine.peers.task_frames import (
+    ERROR_LENGTH_MAX,
+    FROM_NODE,
+    QUIET_S,
+    GuestAnswer,
+    GuestReport,
+    ItemChanges,
+    ToNode,
+    VolumeReport,
+)
 from engine.planning.services.assignments import Assignments
 from engine.planning.services.items import AnyItem
 from engine.planning.services.specs import require
@@ -121,6 +132,9 @@ class Dispatcher:
                 link.post(await self._record_guest(message, node_id, cause))
                 await trio.sleep(GUEST_S)
                 continue
+            if isinstance(message, VolumeReport):
+                await self._record_unmount(message, node_id, cause)
+                continue
             commands = [
                 ReportTask(
                     task_id=task_id,
@@ -142,6 +156,17 @@ class Dispatcher:
             for port in seen.ports[: 2 * len(asked)]
         )
         return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports))
+
+    async def _record_unmount(self, report: VolumeReport, node_id: NodeID, cause: Cause) -> None:
+        """Only the first error is recorded, so that a node cannot fill the log."""
+        volume = self._views.volumes.get(report.volume_id)
+        if volume is None or (own := volume.publications.get(node_id)) is None or (own.error and report.error):
+            return
+        if (own.serial, own.state) == (report.serial, PublishState.UNMOUNTING):
+            with contextlib.suppress(Rejected):  # It was removed by force.
+                await self._log.execute(
+                    replace(call_done(volume, node_id, self._clock.now_ns()), error=report.error), cause=cause
+                )
 
     async def _record_guest(self, report: GuestReport, node_id: NodeID, cause: Cause) -> GuestAnswer:
         await self._log.read_index()  # The network may just have been created on another manager.

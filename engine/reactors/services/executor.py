@@ -31,11 +31,19 @@ from engine.drivers.ports.registry import Credentials
 from engine.errors import PortError
 from engine.planning import transactions
 from engine.planning.image_requests import PullRequest
-from engine.planning.services.containers import container_request, observe, task_endpoints, task_files, task_of
+from engine.planning.services.containers import (
+    container_request,
+    observe,
+    task_endpoints,
+    task_files,
+    task_of,
+    with_volumes,
+)
 from engine.planning.services.items import Assigned, PortsItem, SpecItem, TaskItem, spec_key
 from engine.planning.services.templates import TaskTemplates
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.task_support import TaskSupport
+from engine.reactors.services.node_volumes import OWNER, NodeVolumes
 from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import ROUTES, Router
 from engine.reactors.tasks import KeyedTasks
@@ -55,12 +63,14 @@ class Executor:
         context: ReactorContext,
         support: TaskSupport,
         router: Router,
+        volumes: NodeVolumes,
         works: KeyedTasks,
         report: Callable[[TaskID, Observation], None],
     ) -> None:
         self._context = context
         self._support = support
         self._router = router
+        self._volumes = volumes
         self._works = works
         self._report = report
         self._files = context.ports.swarm().files
@@ -170,6 +180,7 @@ class Executor:
         if not exists:
             await self._pull(task, item)
         await self._router.ready(spec.network_ids, [port.place for port in published.ports] if published else ())
+        mounted = [await self._volumes.mount(each.id) for each in task.volumes]
         async with self._room:
             # Also for a container that exists, because a reboot of the host removes the files.
             files = {
@@ -182,6 +193,7 @@ class Executor:
                 request = container_request(
                     task, spec.with_container(templates.container()), task_endpoints(task, spec, assigned), files
                 )
+                request = with_volumes(request, mounted)
                 await self._support.create(container_of(task.id), task.name_in(spec.name), request, _cause(task.id))
             if task.desired is Phase.RUNNING:
                 await self._start(task.id)
@@ -247,7 +259,8 @@ class _Pull:
 
 def local_tasks(context: ReactorContext) -> set[str]:
     """Return the tasks of which this node has a container or files."""
-    return {*map(task_of, context.views.containers), *context.ports.swarm().files.owners()} - {"", ROUTES}
+    owners = (owner for owner in context.ports.swarm().files.owners() if not owner.startswith(OWNER))
+    return {*map(task_of, context.views.containers), *owners} - {"", ROUTES}
 
 
 async def remove_task(context: ReactorContext, task_id: TaskID, patience_s: float = math.inf) -> None:

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from engine.aggregates.node import NodeStatus
 from engine.aggregates.values.cluster import ID_BYTES, NodeID, new_id
+from engine.aggregates.values.rfc3339 import fixed_time
 from engine.drivers.ports.logs import LogEntry, LogQuery
 from engine.errors import PortError
 from engine.peers.frames import Frames, LogsWanted
-from engine.peers.task_frames import LOG_LINES, LogLines
+from engine.peers.task_frames import ERROR_LENGTH_MAX, LOG_LINES, LogLines
 from engine.planning.services.containers import NODE_LABEL, SERVICE_LABEL, TASK_LABEL
 from engine.raft.messages import PeerID
 from engine.reactors.services.dispatcher import Dispatcher
@@ -142,7 +143,7 @@ class LogBroker:
                         node_id,
                         subscription.wanted.service_id,
                     ):
-                        await subscription.sender.send((node_id, batch))
+                        await subscription.sender.send((node_id, _checked(batch)))
                         subscription.resume.update((task.id, time[:TIME_LENGTH]) for _, _, time, _ in batch.lines[-1:])
                     await frames.send(True)
                 subscription.finished.add(node_id)
@@ -153,3 +154,13 @@ class LogBroker:
         finally:
             subscription.connected.remove(node_id)
             subscription.changed.notify()
+
+
+def _checked(batch: LogLines) -> LogLines:
+    """One node's invalid lines must not end the logs of the others."""
+    try:
+        for _, _, time, _ in batch.lines:
+            fixed_time(time)
+    except (ValueError, OverflowError):
+        return LogLines(batch.task_id, error=f"task {batch.task_id}: a line has an invalid time")
+    return replace(batch, error=batch.error[:ERROR_LENGTH_MAX])

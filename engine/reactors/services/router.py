@@ -21,7 +21,7 @@ from engine.aggregates.values.data_path import DataPath
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.drivers.ports.network import NameRecord
 from engine.errors import PortError
-from engine.planning.services.items import Assigned, FileItem, NetworkItem, PortsItem, RouteItem, SpecItem, TaskItem
+from engine.planning.services.items import Assigned, NetworkItem, PortsItem, RouteItem, TaskItem
 from engine.planning.services.node_network import OverlayPlan, plan_data_path, plan_overlays
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network import ContainerNetwork
@@ -144,7 +144,7 @@ class Router:
         self._network.names.share({overlay.network.id: _records(overlay) for overlay in overlays})
         path = plan_data_path(assigned, self._node_id, overlays, local)
         if path != DataPath():
-            public = {key: item for key, item in assigned.items.items() if not isinstance(item, SpecItem | FileItem)}
+            public = {key: item for key, item in assigned.items.items() if isinstance(item, TaskItem | RouteItem)}
             files.write(ROUTES, ROUTES, msgspec.msgpack.encode(public))
         if path == self._applied:
             return

@@ -31,7 +31,6 @@ from engine.peers.task_frames import (
     REPORTS_MAX,
     TO_NODE,
     GuestAnswer,
-    GuestReport,
     ItemChanges,
     TaskReports,
     ToNode,
@@ -41,6 +40,7 @@ from engine.reactors.base import ReactorContext, follow_log
 from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.services.executor import Executor, local_tasks, remove_task
 from engine.reactors.services.guests import Guests
+from engine.reactors.services.node_volumes import NodeVolumes
 from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import Router
 from engine.reactors.services.task_logs import TaskLogs
@@ -70,6 +70,7 @@ class TaskAgent:
         self._managers = managers
         self._changed = Notifier()
         self._router = Router(context, support.network, node_id)
+        self._volumes = NodeVolumes(context, self._changed)
         self._tasks: dict[str, TaskItem] = {}
         self._by_container: dict[str, TaskID] = {}
         self._seen: dict[TaskID, Observation] = {}
@@ -83,8 +84,9 @@ class TaskAgent:
         context = self._context
         async with trio.open_nursery() as nursery:
             self._works = KeyedTasks(nursery)
-            self._executor = Executor(context, self._support, self._router, self._works, self._note)
+            self._executor = Executor(context, self._support, self._router, self._volumes, self._works, self._note)
             run_forever(nursery, "router", self._router.run)
+            run_forever(nursery, "cluster volumes", self._volumes.run)
             run_forever(nursery, "assignments", self._keep_connected)
             run_forever(nursery, "plugins of the host", self._find_plugins)
             await follow_log(
@@ -147,20 +149,22 @@ class TaskAgent:
         self._by_container = {container_of(key): TaskID(key) for key in self._tasks}
         self.guests.assigned = assigned
         self._router.assign(assigned)
+        self._volumes.assign(assigned)
         self._executor.assign(assigned)
         self._changed.notify()
 
     async def _send(self, frames: Frames) -> None:
         """Send each difference between this node and the cluster's log once on this connection."""
         sent: dict[TaskID, Observation] = {}
-        sent_guests: set[GuestReport] = set()
+        sent_others: set[object] = set()
         while True:
             changed = self._changed.next
             self._seen = {key: seen for key, seen in self._seen.items() if self._is_news(key, seen)}
-            fresh, guests = [pair for pair in self._seen.items() if sent.get(pair[0]) != pair[1]], self.guests.reports()
-            messages: list[object] = [report for report in guests if report not in sent_guests]
+            fresh = [pair for pair in self._seen.items() if sent.get(pair[0]) != pair[1]]
+            others = [*self.guests.reports(), *self._volumes.reports.values()]
+            messages: list[object] = [report for report in others if report not in sent_others]
             messages += map(TaskReports, _in_frames(fresh))
-            sent, sent_guests = dict(self._seen), set(guests)
+            sent, sent_others = dict(self._seen), set(others)
             for message in messages:
                 await frames.send(message)
             await trio.sleep(REPORT_S if messages else 0)
@@ -191,6 +195,7 @@ async def clear_node(context: ReactorContext, support: TaskSupport) -> None:
         async with trio.open_nursery() as nursery:
             for task_id in sorted(local_tasks(context)):
                 nursery.start_soon(remove_task, context, TaskID(task_id), LEAVE_S)
+    await NodeVolumes(context, Notifier()).clear()
     for container in context.views.containers:
         has_plugin = any(each.link is not None and each.link.gateway_service for each in container.endpoints)
         for attachment in container.networks:

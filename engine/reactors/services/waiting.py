@@ -24,10 +24,10 @@ class Notifier:
         self.next = trio.Event()
 
 
-async def log_grows(pump: Pump, after: int) -> None:
-    """Return when the log has an event after a position."""
-    if pump.position <= after:
-        async with contextlib.aclosing(cast("AsyncGenerator[Recorded]", pump.subscribe(after))) as events:
+async def log_grows(pump: Pump, after: int, *topics: str) -> None:
+    """Return when the log has an event after a position. topics: see `Pump.subscribe`."""
+    if topics or pump.position <= after:
+        async with contextlib.aclosing(cast("AsyncGenerator[Recorded]", pump.subscribe(after, *topics))) as events:
             await anext(events)
 
 

@@ -8,6 +8,7 @@ import trio
 
 from engine.aggregates.values.data_path import DataPath, VirtualIPs
 from engine.drivers.ports.swarm import SwarmDrivers
+from tests.simulation.drivers.csi import SimulatedStorage
 
 
 class SimulatedOverlays:
@@ -45,5 +46,5 @@ class SimulatedMemoryFiles:
         self._folders.pop(owner, None)
 
 
-def simulated_swarm_drivers() -> SwarmDrivers:
-    return SwarmDrivers(SimulatedOverlays(), SimulatedMemoryFiles())
+def simulated_swarm_drivers(storage: SimulatedStorage) -> SwarmDrivers:
+    return SwarmDrivers(SimulatedOverlays(), SimulatedMemoryFiles(), storage)

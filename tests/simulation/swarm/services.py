@@ -1,8 +1,8 @@
 """The swarm's simulation with services: `python -m tests.simulation --services SEED`.
 
-While engines, disks and networks fail, clients update and scale services, run jobs, and drain nodes. Afterwards the
-processes on the machines must be exactly the tasks that were asked for, no task may have been started twice, and
-removing the services must leave nothing.
+While engines, disks and networks fail, clients update and scale services, run jobs, move a volume, and drain nodes.
+Afterwards the processes on the machines must be exactly the tasks that were asked for, no task may have been
+started twice, and removing the services must leave nothing.
 """
 
 from __future__ import annotations
@@ -18,19 +18,37 @@ import trio
 from engine.aggregates.task import Phase, container_of
 from engine.planning.services.draft import Freshness
 from tests.simulation import simulation
+from tests.simulation.drivers.csi import DiskArray
 from tests.simulation.lives import IMAGE, Cut
 from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import Outcome
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.simulation import SwarmSimulation
-from tests.simulation.swarm.swarm import Refused, must
+from tests.simulation.swarm.swarm import Refused, Swarm, must
 
 SETTLE_S = 120
 MODES = {
     "web": {"Replicated": {"Replicas": 3}},
     "each": {"Global": {}},
     "job": {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 4}},
+    "db": {"Replicated": {"Replicas": 1}},
 }
+VOLUME = {"Name": "data", "Driver": "san", "ClusterVolumeSpec": {"AccessMode": {"MountVolume": {}}}}
+
+
+def install_storage(swarm: Swarm) -> DiskArray:
+    array = DiskArray()
+    for host in swarm.hosts:
+        host.machine.cluster_storage.install(array, host.name)
+    return array
+
+
+def database(*constraints: str) -> dict[str, Any]:
+    """Return the spec of a service with VOLUME."""
+    mount = {"Type": "cluster", "Source": "data", "Target": "/data"}
+    container = {"Image": IMAGE, "Args": Behaviour(after_s=None).words, "Mounts": [mount]}
+    task = {"ContainerSpec": container, "Placement": {"Constraints": constraints}}
+    return {"Name": "db", "TaskTemplate": task, "UpdateConfig": {"FailureAction": "continue"}}
 
 
 def run(seed: int, *, keep: Path | None = None) -> Outcome:
@@ -39,9 +57,11 @@ def run(seed: int, *, keep: Path | None = None) -> Outcome:
 
 class ServiceSimulation(SwarmSimulation):
     async def _begin(self, managers: int, workers: int) -> None:
+        self._array = install_storage(self._swarm)
         await super()._begin(managers, workers)
         first = self._swarm.hosts[0]
         await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
+        await must(first, "POST", "/volumes/create", VOLUME)
         await self._clients.create(first)
         (self._secret,) = first.manager.views.secrets
         for name in MODES:
@@ -49,6 +69,8 @@ class ServiceSimulation(SwarmSimulation):
 
     def _spec(self, name: str, *, wild: bool = False) -> dict[str, Any]:
         r = self._random
+        if name == "db":
+            return database(f"node.hostname=={r.choice(self._swarm.hosts).name}") if wild else database()
         behaviour = Behaviour(after_s=1.0 if name == "job" else None)
         if wild:
             behaviour = r.choice((behaviour, Behaviour(after_s=0.5, code=1), Behaviour(on_term=None)))
@@ -92,6 +114,7 @@ class ServiceSimulation(SwarmSimulation):
         for name in MODES:
             await must(leader, "DELETE", f"/services/{name}")
         await _until_none(self._leftovers)
+        self._outcome.wrong += self._array.wrong
         begun = Counter(key[0] for host in self._swarm.hosts for key in host.machine.begun)
         self._outcome.wrong += [
             f"container {key} was started {count} times" for key, count in begun.items() if count > 1
@@ -103,6 +126,7 @@ class ServiceSimulation(SwarmSimulation):
         for name, count, phase in (
             ("web", 3, Phase.RUNNING),
             ("each", sum(bool(host.status.node_id) for host in self._swarm.hosts), Phase.RUNNING),
+            ("db", 1, Phase.RUNNING),
             ("job", 4, Phase.COMPLETE),
         ):
             service = views.services.find(name)
@@ -127,6 +151,7 @@ class ServiceSimulation(SwarmSimulation):
 
     def _leftovers(self) -> Iterator[object]:
         yield from self._swarm.leader.manager.views.services.keys()
+        yield from self._array.attached | self._array.mounted
         for host in self._swarm.hosts:
             views, drivers = host.engine.reactor_context.views, host.machine.swarm
             yield from (

@@ -59,7 +59,7 @@ class PluggedVolumes(LocalVolumes):
                 self._marker(name).touch()
             answer = await self._plugins.call(plugin.name, "VolumeDriver.Mount", self._request(name), _Mounted)
             source = await trio.to_thread.run_sync(
-                _on_host, plugin, answer.mountpoint, limiter=self._limiter, abandon_on_cancel=True
+                on_host, plugin, answer.mountpoint, limiter=self._limiter, abandon_on_cancel=True
             )
             return await super().mount(name, _bind(source))
 
@@ -91,7 +91,7 @@ def _bind(source: str) -> dict[str, str]:
     return {"type": "none", "device": source, "o": "rbind,rprivate"}
 
 
-def _on_host(plugin: Plugin, path: str) -> str:
+def on_host(plugin: Plugin, path: str) -> str:
     """Translate a plugin's path. That of a managed plugin must stay in its own folders. Blocking."""
     if path.startswith("/") and path.isprintable():
         for inside, outside in plugin.folders or (("/", "/"),):
@@ -100,4 +100,4 @@ def _on_host(plugin: Plugin, path: str) -> str:
                 if Path(found).is_relative_to(os.path.realpath(outside)):
                     return found
                 break
-    raise PortError("mount volume", f"VolumeDriver.Mount: invalid mountpoint {path[:200]!r}")
+    raise PortError("mount volume", f"plugin {plugin.name}: invalid mountpoint {path[:200]!r}")

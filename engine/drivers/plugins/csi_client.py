@@ -1,0 +1,62 @@
+"""One call of a CSI plugin: gRPC on a connection of its own, with limits of time and size."""
+
+from __future__ import annotations
+
+import trio
+
+from engine.build import wire
+from engine.errors import Fault, PortError
+from engine.http2 import grpc
+from engine.http2.connection import Connection, Gone
+
+CALL_S = 120
+ANSWER_BYTES_MAX = 64 << 10
+MESSAGE_LENGTH_MAX = 512
+_FAULTS = {
+    grpc.NOT_FOUND: Fault.NOT_FOUND,
+    **dict.fromkeys(
+        (grpc.INVALID, grpc.EXISTS, grpc.DENIED, grpc.OUT_OF_RANGE, grpc.UNIMPLEMENTED, grpc.UNAUTHENTICATED),
+        Fault.INVALID,
+    ),
+}
+
+
+async def call(address: str, method: str, request: wire.Message, answer: type[wire.M]) -> wire.M:
+    """address: `unix://PATH`. method: such as `Node/NodeGetInfo`. Raises PortError, without the request's secrets."""
+    try:
+        with trio.fail_after(CALL_S):
+            outcome = await _exchange(address.removeprefix("unix://"), method, wire.encode(request))
+        if isinstance(outcome, bytes):
+            return wire.decode(outcome, answer)
+    except trio.TooSlowError:
+        outcome = grpc.Status(grpc.DEADLINE, "context deadline exceeded")
+    except OSError as error:
+        outcome = grpc.Status(grpc.UNAVAILABLE, f"cannot connect to the plugin: {error.strerror or error}")
+    except ValueError as error:
+        outcome = grpc.Status(grpc.INTERNAL, f"invalid response: {error}")
+    name, words = method.partition("/")[2], outcome.message or f"status {outcome.code}"
+    secrets = (value.decode(errors="replace").strip() for value in getattr(request, "secrets", {}).values())
+    for secret in sorted(filter(None, secrets), key=len, reverse=True):
+        words = words.replace(secret, "***")
+    words = "".join(each if each.isprintable() else " " for each in words[:MESSAGE_LENGTH_MAX])
+    raise PortError(name, f"{name}: {words}", fault=_FAULTS.get(outcome.code, Fault.SYSTEM), retriable=True)
+
+
+async def _exchange(path: str, method: str, request: bytes) -> bytes | grpc.Status:
+    """A status is returned, because the nursery would wrap it."""
+    async with await trio.open_unix_socket(path) as stream, trio.open_nursery() as nursery:
+        connection = Connection(stream)
+        await nursery.start(connection.run)
+        outcome: bytes | grpc.Status
+        try:
+            outcome = await grpc.Caller(connection).call(
+                f"/csi.v1.{method}", request, (("grpc-timeout", f"{CALL_S}S"),)
+            )
+            if len(outcome) > ANSWER_BYTES_MAX:
+                outcome = grpc.Status(grpc.INTERNAL, f"the response is longer than {ANSWER_BYTES_MAX} bytes")
+        except grpc.Status as status:
+            outcome = status
+        except Gone as gone:
+            outcome = grpc.Status(grpc.UNAVAILABLE, str(gone))
+        nursery.cancel_scope.cancel()
+    return outcome

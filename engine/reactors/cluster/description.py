@@ -1,0 +1,74 @@
+"""What a node tells its cluster of itself. A plugin is reported as soon as it is enabled."""
+
+from __future__ import annotations
+
+import hmac
+import logging
+from collections.abc import Callable
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.membership import NodeAddresses
+from engine.aggregates.values.cluster import CsiNode, NodeDescription
+from engine.errors import PortError
+from engine.planning.swarm import PORT, split_address
+from engine.reactors.base import ReactorContext
+from engine.reactors.services.waiting import log_grows
+
+REGISTER_S = 0.1
+"""A plugin can be called a moment after its event."""
+ANSWER_S = AGAIN_S = 5.0
+logger = logging.getLogger("ishmael.swarm")
+
+
+class SelfDescription:
+    """of_engine: returns the part that does not depend on the cluster."""
+
+    def __init__(
+        self, context: ReactorContext, of_engine: Callable[[], NodeDescription], addresses: NodeAddresses
+    ) -> None:
+        self._context = context
+        self._storage = context.ports.swarm().storage
+        self._warnings: dict[str, str] = {}
+        self._csi: tuple[CsiNode, ...] = ()
+        self._of_engine = of_engine
+        self._address = addresses.data_path or split_address(addresses.advertise, PORT)[0]
+        self._tunnel_key = b""
+
+    def __call__(self) -> NodeDescription:
+        return replace(self._of_engine(), data_address=self._address, tunnel_key=self._tunnel_key, csi=self._csi)
+
+    async def use_key(self, node_key: bytes) -> None:
+        """The key for encrypted networks follows from that of the node's certificate, so it is kept, locked and
+        discarded with that one."""
+        private_key = hmac.digest(node_key, b"WireGuard", "sha256")
+        self._tunnel_key = await self._context.ports.swarm().overlays.use_key(private_key)
+
+    async def run(self, report: Callable[[], None]) -> None:
+        """Until cancelled. report: sends the node's description to the leader now."""
+        pump, known = self._context.pump, dict[str, CsiNode | None]()
+        while True:
+            after = pump.position
+            known = {name: known.get(name) or await self._describe(name) for name in self._storage.plugins()}
+            if (found := tuple(filter(None, known.values()))) != self._csi:
+                self._csi = found
+                report()
+            with trio.move_on_after(AGAIN_S) as quiet:
+                await log_grows(pump, after, "plugin")
+            if not quiet.cancelled_caught:
+                await trio.sleep(REGISTER_S)
+                known.clear()
+                report()
+
+    async def _describe(self, name: str) -> CsiNode | None:
+        words = "it does not answer"
+        try:
+            with trio.move_on_after(ANSWER_S):
+                return await self._storage.describe(name)
+        except PortError as error:
+            words = error.message
+        if self._warnings.get(name) != words:
+            logger.warning("plugin %s gets no cluster volumes yet: %s", name, words)
+        self._warnings[name] = words
+        return None
