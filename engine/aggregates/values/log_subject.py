@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.patterns import compiled
+from engine.aggregates.values.template_functions import joined
 from engine.aggregates.values.templates import Template, TemplateError
 
 DEFAULT_TAG = "{{.ID}}"
@@ -108,15 +109,13 @@ def _index(container: Any, key: Any) -> Any:
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "json": lambda value: json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True),
     "split": lambda text, separator: text.split(separator),
-    "join": lambda items, separator: separator.join(items),
+    "join": lambda items, separator: joined(items, separator),
     "title": lambda text: re.sub(r"\b[a-z]", lambda match: match[0].upper(), text),
     "lower": lambda text: text.lower(),
     "upper": lambda text: text.upper(),
     "pad": _pad,
     "truncate": lambda text, length: text[:length],
     "index": _index,
-    "len": len,
-    "print": lambda *values: "".join(map(str, values)),
 }
 
 __all__ = ["FUNCTIONS", "LogSubject", "TemplateError", "attributes", "file_attributes", "tag"]

@@ -1,23 +1,35 @@
-"""Go's text/template for one-line formats, such as the tag of a log.
+"""Go's text/template, for the tags of logs and for the settings, secrets and configs of tasks.
 
-Supported: text, `{{ }}` with trim markers, fields and chains of fields, methods with arguments, calls of the given
-functions, pipes, parentheses, literals. Control structures (`if`, `range`, `with`, variables) and unknown functions are
-refused with their name. Error messages are Go's. Pure.
+Supported: text, `{{ }}` with trim markers, fields, methods, functions, pipes, parentheses, literals, variables, and
+`if`, `with` and `range`. Named templates, `break` and `continue` are refused with their name. Error messages are Go's.
+A template's size, depth and work are limited. Pure.
 """
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence, Sized
+from typing import NamedTuple
 
-CONTROL = frozenset("if else end range with define template block break continue".split())
+from engine.aggregates.values.template_functions import BUILTINS, printed
+
+ABSENT = frozenset("define template block break continue".split())
 ACTIONS_MAX, ACTION_LENGTH_MAX = 4096, 4096
+DEPTH_MAX = 32
+STEPS_MAX = 50_000
+"""Tokens that are evaluated, and turns of loops."""
+_HEAD = re.compile(
+    r"\s*(?P<otherwise>else\b\s*)?(?P<keyword>(?:if|with|range|end)\b)?"
+    r"(?:\s*(?P<names>\$\w*(?:\s*,\s*\$\w*)?)\s*(?P<sign>:?=))?"
+)
 _ACTION = re.compile(
     r"""\{\{(?P<left>-\ )?(?P<body>(?>"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}).)*?)(?P<right>\ -)?\}\}""", re.DOTALL
 )
 _TOKEN = re.compile(
     r"""\s*(?:(?P<string>"(?:\\.|[^"\\])*"|`[^`]*`)|(?P<number>[+-]?\d+(?:\.\d+)?)|(?P<fields>(?:\.[A-Za-z_]\w*)+)"""
-    r"""|(?P<name>[A-Za-z_]\w*)|(?P<mark>[|().,]))""",
+    r"""|(?P<name>[A-Za-z_]\w*)|(?P<variable>\$\w*(?:\.[A-Za-z_]\w*)*)|(?P<mark>[|().,]))""",
     re.VERBOSE,
 )
 Call = Callable[..., object]
@@ -27,46 +39,128 @@ class TemplateError(ValueError):
     """The template cannot be parsed or executed. The message is Go's."""
 
 
+class Allowance:
+    """What templates may still do. length: characters of their output, and of what functions get and return."""
+
+    def __init__(self, length: int = 1 << 20) -> None:
+        self.length = length
+        self.steps = STEPS_MAX
+
+
+class _Scope(NamedTuple):
+    dot: object
+    variables: ChainMap[str, object]
+    allowance: Allowance
+
+    def inner(self, dot: object) -> _Scope:
+        return _Scope(dot, self.variables.new_child(), self.allowance)
+
+
+class _Block(NamedTuple):
+    """From `if`, `with` or `range` to `end`. branches: each with its condition; None for `else`."""
+
+    branches: list[tuple[_Action | None, list[_Part]]]
+
+
 class Template:
     """name: the template's name in error messages. fields: values of `.Field`; a callable is a method."""
 
     def __init__(self, name: str, text: str, functions: Mapping[str, Call], *, type_name: str) -> None:
         self._name = name
-        self._functions = functions
+        self._functions = {**BUILTINS, **functions}
         self._type_name = type_name
-        self._parts: list[str | _Action] = []
+        self._parts: list[_Part] = []
+        self._open: list[_Block] = []
         self._parse(text)
 
     def _parse(self, text: str) -> None:
         position, trim, line, line_start = 0, False, 1, 0
+        actions = itertools.count(1)
         while (start := text.find("{{", position)) >= 0 and (
             match := _ACTION.match(text, start, start + ACTION_LENGTH_MAX)
         ):
-            if len(self._parts) > 2 * ACTIONS_MAX:
+            if next(actions) > ACTIONS_MAX:
                 raise self.complain(line, f"more than {ACTIONS_MAX} actions")
             line += text.count("\n", position, start)
             line_start = text.rfind("\n", position, start) + 1 or line_start
             before = text[position : match.start()]
             before = before.lstrip() if trim else before
-            self._parts.append(before.rstrip() if match["left"] else before)
+            self._add(before.rstrip() if match["left"] else before)
             position, trim = match.end(), bool(match["right"])
             if not match["body"].strip().startswith("/*"):
-                self._parts.append(_Action(self, match["body"], line, match.start("body") - line_start))
+                self._parse_action(match["body"], line, match.start("body") - line_start)
             line += match["body"].count("\n")
         rest = text[position:]
         if "{{" in rest:
             raise TemplateError(f"template: {self._name}:{text.count(chr(10)) + 1}: unclosed action")
-        self._parts.append(rest.lstrip() if trim else rest)
+        if self._open:
+            raise self.complain(line, "unexpected EOF")
+        self._add(rest.lstrip() if trim else rest)
 
-    def execute(self, fields: Mapping[str, object], length_max: int = 1 << 20) -> str:
-        """Raises TemplateError for missing fields, failed calls, and a result of more than length_max characters."""
-        pieces = []
-        for part in self._parts:
-            pieces.append(part if isinstance(part, str) else printed(part.value(fields)))
-            length_max -= len(pieces[-1])
-            if length_max < 0:
-                raise self.complain(1, "the result is too long")
-        return "".join(pieces)
+    def _add(self, part: _Part) -> None:
+        (self._open[-1].branches[-1][1] if self._open else self._parts).append(part)
+
+    def _parse_action(self, body: str, line: int, column: int) -> None:
+        head = _HEAD.match(body)
+        assert head is not None, "all its parts are optional"
+        word = body.strip()
+        is_open = bool(self._open) and (word == "end" or self._open[-1].branches[-1][0] is not None)
+        if (head["otherwise"] or word == "end") and not is_open:
+            raise self.complain(line, "unexpected {{end}}" if word == "end" else "unexpected {{else}}")
+        if word == "end":
+            self._open.pop()
+        elif word == "else":
+            self._open[-1].branches.append((None, []))
+        elif head["keyword"] == "end" or (head["otherwise"] and not head["keyword"]):
+            raise self.complain(line, f"unexpected {body[head.end() :].strip()!r} in {word.split()[0]}")
+        elif head["otherwise"]:
+            self._open[-1].branches.append((_Action(self, head, line, column), []))
+        elif not head["keyword"]:
+            self._add(_Action(self, head, line, column))
+        elif len(self._open) < DEPTH_MAX:
+            self._add(block := _Block([(_Action(self, head, line, column), [])]))
+            self._open.append(block)
+        else:
+            raise self.complain(line, f"more than {DEPTH_MAX} nested blocks")
+
+    def execute(self, fields: Mapping[str, object], allowance: Allowance | None = None) -> str:
+        """Raises TemplateError for missing fields, failed calls, and when the allowance is used up."""
+        scope = _Scope(fields, ChainMap({"$": fields}), allowance or Allowance())
+        return "".join(self._run(self._parts, scope))
+
+    def _run(self, parts: Sequence[_Part], scope: _Scope) -> Iterator[str]:
+        for part in parts:
+            if isinstance(part, _Block):
+                yield from self._run_block(part, scope.inner(scope.dot))
+            elif isinstance(part, _Action) and part.names:
+                part.bind(scope, part.value(scope))
+            else:
+                text = part if isinstance(part, str) else printed(part.value(scope))
+                self.spend(scope, 1, len(text))
+                yield text
+
+    def _run_block(self, block: _Block, scope: _Scope) -> Iterator[str]:
+        for action, parts in block.branches:
+            if action is None:
+                yield from self._run(parts, scope)
+                return
+            value = action.value(scope)
+            if action.keyword == "range":
+                for key, item in action.elements(value):
+                    action.bind(scope, key, item)
+                    yield from self._run(parts, scope.inner(item))
+            else:
+                action.bind(scope, value)
+                if value:
+                    yield from self._run(parts, scope.inner(value if action.keyword == "with" else scope.dot))
+            if value:
+                return
+
+    def spend(self, scope: _Scope, steps: int, length: int = 0) -> None:
+        left = scope.allowance
+        left.steps, left.length = left.steps - steps, left.length - length
+        if left.length < 0 or left.steps < 0:
+            raise self.complain(1, "the result is too long" if left.length < 0 else "too many steps")
 
     def complain(self, line: int, what: str) -> TemplateError:
         return TemplateError(f"template: {self._name}:{line}: {what}")
@@ -75,7 +169,7 @@ class Template:
         return TemplateError(f'template: {self._name}:{line}:{column}: executing "{self._name}" at <{at}>: {what}')
 
     def function(self, name: str, line: int) -> Call:
-        if name in CONTROL:
+        if name in ABSENT:
             raise self.complain(line, f"{{{{{name}}}}} is not implemented")
         if name not in self._functions:
             raise self.complain(line, f'function "{name}" not defined')
@@ -95,10 +189,14 @@ class Template:
 class _Action:
     """The text between `{{` and `}}`: tokens, checked when parsed and evaluated when executed."""
 
-    def __init__(self, template: Template, body: str, line: int, column: int) -> None:
+    def __init__(self, template: Template, head: re.Match[str], line: int, column: int) -> None:
         self._template, self._line, self._column = template, line, column
         self._tokens: list[tuple[str, str, int]] = []
-        position = 0
+        self.keyword, self.names = head["keyword"], re.findall(r"\$\w*", head["names"] or "")
+        self._declares = head["sign"] == ":="
+        if len(self.names) > 1 and self.keyword != "range":
+            raise template.complain(line, "too many declarations in command")
+        body, position = head.string, head.end()
         while body[position:].strip():
             match = _TOKEN.match(body, position)
             if match is None:
@@ -113,40 +211,67 @@ class _Action:
                 template.function(word, line)
         self._at = 0
 
-    def value(self, fields: Mapping[str, object]) -> object:
+    def bind(self, scope: _Scope, *values: object) -> None:
+        """Give the last of the values to the action's variables."""
+        for name, value in zip(reversed(self.names), reversed(values), strict=False):
+            (scope.variables if self._declares else self._home(scope, name))[name] = value
+
+    def _home(self, scope: _Scope, name: str) -> MutableMapping[str, object]:
+        for variables in scope.variables.maps:
+            if name in variables:
+                return variables
+        raise self._template.complain(self._line, f'undefined variable "{name}"')
+
+    def elements(self, value: object) -> Iterable[tuple[object, object]]:
+        if isinstance(value, Mapping):
+            return sorted(value.items())
+        if isinstance(value, list | None):
+            return enumerate(value or ())
+        if type(value) is int:
+            return enumerate(range(value))
+        raise self._failed(*self._tokens[0][1:], f"range can't iterate over a {type(value).__name__}")
+
+    def value(self, scope: _Scope) -> object:
+        self._template.spend(scope, len(self._tokens))
         self._at = 0
-        found = self._pipeline(fields)
+        found = self._pipeline(scope)
         if self._at < len(self._tokens):
             raise self._template.complain(self._line, f"unexpected {self._tokens[self._at][1]!r} in command")
         return found
 
-    def _pipeline(self, fields: Mapping[str, object]) -> object:
-        value = self._command(fields, ())
+    def _pipeline(self, scope: _Scope) -> object:
+        value = self._command(scope, ())
         while self._peek() == "|":
             self._at += 1
-            value = self._command(fields, (value,))
+            value = self._command(scope, (value,))
         return value
 
     def _peek(self) -> str:
         return self._tokens[self._at][1] if self._at < len(self._tokens) else ""
 
-    def _command(self, fields: Mapping[str, object], piped: tuple[object, ...]) -> object:
+    def _command(self, scope: _Scope, piped: tuple[object, ...]) -> object:
         _, word, offset = self._tokens[self._at] if self._at < len(self._tokens) else ("", "", 0)
-        callee = self._operand(fields)
+        callee = self._operand(scope)
         arguments: list[object] = []
         while self._peek() not in ("", "|", ")"):
-            operand = self._operand(fields)
-            arguments.append(operand() if callable(operand) else operand)
+            operand = self._operand(scope)
+            arguments.append(self._call(scope, operand, (), word, offset) if callable(operand) else operand)
         if not callable(callee):
             if arguments or piped:
                 raise self._failed(word, offset, f"can't give argument to non-function {word}")
             return callee
+        return self._call(scope, callee, (*arguments, *piped), word, offset)
+
+    def _call(self, scope: _Scope, callee: Call, arguments: Sequence[object], word: str, offset: int) -> object:
+        self._template.spend(scope, 0, sum(len(each) for each in arguments if isinstance(each, Sized)))
         try:
-            return callee(*arguments, *piped)
+            result = callee(*arguments)
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             raise self._failed(word, offset, f"error calling {word.lstrip('.')}: {error}") from error
+        self._template.spend(scope, 0, len(result) if isinstance(result, Sized) else 0)
+        return result
 
-    def _operand(self, fields: Mapping[str, object]) -> object:
+    def _operand(self, scope: _Scope) -> object:
         if self._at >= len(self._tokens):
             raise self._template.complain(self._line, "missing value for command")
         kind, word, offset = self._tokens[self._at]
@@ -160,14 +285,18 @@ class _Action:
                 if word in ("true", "false", "nil"):
                     return {"true": True, "false": False, "nil": None}[word]
                 return self._template.function(word, self._line)
+            case "variable":
+                name, dot, chain = word.partition(".")
+                held = self._home(scope, name)[name]
+                return self._chain(held, dot + chain, offset, top=name == "$") if dot else held
             case "fields":
-                return self._chain(fields, word, offset, top=True)
+                return self._chain(scope.dot, word, offset, top=scope.dot is scope.variables["$"])
             case _:
                 if word == ".":
-                    return fields
+                    return scope.dot
                 if word != "(":
                     raise self._template.complain(self._line, f"unexpected {word!r} in operand")
-                value = self._pipeline(fields)
+                value = self._pipeline(scope)
                 if self._peek() != ")":
                     raise self._template.complain(self._line, "unclosed left paren")
                 self._at += 1
@@ -190,21 +319,7 @@ class _Action:
         return self._template.failed(self._line, self._column + offset, at, what)
 
 
-def printed(value: object) -> str:
-    """Format a value as fmt.Print does."""
-    match value:
-        case None:
-            return "<no value>"
-        case bool():
-            return str(value).lower()
-        case Mapping():
-            return "map[" + " ".join(f"{key}:{printed(value[key])}" for key in sorted(value)) + "]"
-        case str():
-            return value
-        case Sequence():
-            return "[" + " ".join(printed(item) for item in value) + "]"
-        case _:
-            return str(value() if callable(value) else value)
+_Part = str | _Action | _Block
 
 
 def _unescaped(text: str) -> str:

@@ -12,7 +12,8 @@ from engine.aggregates.task import TaskState
 from engine.aggregates.values.cluster import NodeDescription
 from engine.aggregates.values.config import Mount
 from engine.aggregates.values.service import ContainerSpec, ServiceSpec
-from engine.aggregates.values.templates import Call, Template, TemplateError
+from engine.aggregates.values.template_functions import joined
+from engine.aggregates.values.templates import Allowance, Call, Template, TemplateError
 
 EXPANDED_LENGTH_MAX = 8 << 20
 """How many characters the templates of one task may yield in all."""
@@ -39,7 +40,7 @@ class TaskTemplates:
             "Node": _Fields(ID=task.node_id, Hostname=node.hostname, Platform=platform),
             "Task": _Fields(ID=task.id, Name=task.name_in(spec.name), Slot=task.slot),
         }
-        self._room = EXPANDED_LENGTH_MAX
+        self._allowance = Allowance(EXPANDED_LENGTH_MAX)
 
     def container(self) -> ContainerSpec:
         """Return the container's spec with its hostname, environment and mounts filled in."""
@@ -91,17 +92,12 @@ class TaskTemplates:
     def _expand(self, text: str, what: str, **functions: Call) -> str:
         if "{{" not in text:
             return text
-        functions |= {"join": _join, "index": lambda held, key: held.get(key, "")}
+        functions |= {
+            "join": lambda between, *parts: joined(parts, between),
+            "index": lambda held, key: held.get(key, ""),
+        }
         try:
             template = Template("expansion", text, functions, type_name="*template.Context")
-            expanded = template.execute(self._fields, length_max=self._room)
+            return template.execute(self._fields, self._allowance)
         except (TemplateError, RecursionError) as error:
             raise Rejected(Reason.INVALID, f"expanding {what} failed: {error}") from error
-        self._room -= len(expanded)
-        return expanded
-
-
-def _join(between: str, *parts: str) -> str:
-    if sum(len(between) + len(part) for part in parts) > EXPANDED_LENGTH_MAX:
-        raise ValueError("the result is too long")
-    return between.join(parts)

@@ -54,7 +54,7 @@ def test_a_tag_is_the_containers(text: str, filled: str) -> None:
         ),
         ("x{{shout .Name}}", 'template: log-tag:1: function "shout" not defined'),
         ("{{.Name", "template: log-tag:1: unclosed action"),
-        ("{{if .Name}}x{{end}}", "template: log-tag:1: {{if}} is not implemented"),
+        ('{{template "x"}}', "template: log-tag:1: {{template}} is not implemented"),
         ("{{}}", "template: log-tag:1: missing value for command"),
         ("{{(.Name}}", "template: log-tag:1: unclosed left paren"),
     ],
