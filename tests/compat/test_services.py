@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 from tests.support.engine import Engine, running_engine
 from tests.support.images import busybox_layer, image_of
 from tests.support.neighbour_host import standing_in
+from tests.support.plugins import Stub
 from tests.support.registry import running_registry, tool
 from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
 
@@ -21,8 +23,16 @@ pytestmark = pytest.mark.root
 
 
 @pytest.fixture(scope="module")
-def swarm() -> Iterator[Engine]:
-    with running_engine("--node-generic-resource=GPU=a", "--node-generic-resource=GPU=b") as engine:
+def sockets() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
+
+
+@pytest.fixture(scope="module")
+def swarm(sockets: Path) -> Iterator[Engine]:
+    with running_engine(
+        "--node-generic-resource=GPU=a", "--node-generic-resource=GPU=b", f"--plugin-dir={sockets}"
+    ) as engine:
         engine.add_uplink()
         engine.load_busybox()
         engine.cli("swarm", "init")
@@ -55,6 +65,18 @@ def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> No
     assert "VERSION=one-of-a-kind" in node.out("service", "inspect", "--pretty", "web")
     assert "replicas.new=2" in node.out("events", "--since", "1", "--until", "0s", "-f", "type=service")
     assert not any(b"one-of-a-kind" in file.read_bytes() for file in node.data_root.glob("**/*.db*"))
+
+
+def test_a_task_gets_its_volume_from_a_plugin_that_nothing_has_used_yet(
+    node: Engine, sockets: Path, tmp_path: Path
+) -> None:
+    answers = dict.fromkeys(("Create", "Mount", "Unmount", "Remove"), lambda _: {"Mountpoint": str(tmp_path)})
+    with Stub("VolumeDriver", **answers).serving(sockets / "nas.sock"):
+        mount = "src=share,dst=/data,volume-driver=nas"
+        create(node, "job", "--mode", "replicated-job", "--mount", mount, script="touch /data/file")
+        node.wait_for((tmp_path / "file").exists)
+        remove_all(node, node)
+        node.cli("volume", "rm", "share")
 
 
 def test_options_templates_secrets_and_configs_reach_the_container(node: Engine) -> None:

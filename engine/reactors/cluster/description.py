@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import CsiNode, NodeDescription
+from engine.drivers.ports.plugins import VOLUME
 from engine.errors import PortError
 from engine.planning.swarm import PORT, split_address
 from engine.reactors.base import ReactorContext
@@ -48,18 +49,19 @@ class SelfDescription:
     async def run(self, report: Callable[[], None]) -> None:
         """Until cancelled. report: sends the node's description to the leader now."""
         pump, known = self._context.pump, dict[str, CsiNode | None]()
+        reported = self._csi, self._of_engine().plugins
         while True:
             after = pump.position
+            await self._context.ports.plugins.available(VOLUME)  # A plugin of the host counts after its handshake.
             known = {name: known.get(name) or await self._describe(name) for name in self._storage.plugins()}
-            if (found := tuple(filter(None, known.values()))) != self._csi:
-                self._csi = found
+            self._csi = tuple(filter(None, known.values()))
+            if reported != (reported := (self._csi, self._of_engine().plugins)):
                 report()
             with trio.move_on_after(AGAIN_S) as quiet:
                 await log_grows(pump, after, "plugin")
             if not quiet.cancelled_caught:
                 await trio.sleep(REGISTER_S)
                 known.clear()
-                report()
 
     async def _describe(self, name: str) -> CsiNode | None:
         words = "it does not answer"

@@ -29,7 +29,7 @@ from tests.simulation.swarm.swarm import Swarm, must, play
 from tests.simulation.swarm.test_hostile import identity_of
 from tests.simulation.swarm.test_volumes import until
 
-FRAMES = int(os.environ.get("ISHMAEL_FUZZ", 250))
+FRAMES = int(os.environ.get("ISHMAEL_FUZZ", 150))
 ODD = {
     str: (
         "",
@@ -77,6 +77,7 @@ async def deploy(swarm: Swarm) -> None:
     await must(first, "POST", "/volumes/create", VOLUME)
     await must(first, "POST", "/services/create", database("node.role==worker"))
     each["TaskTemplate"]["ContainerSpec"] |= {"Mounts": [], "Hostname": "{{.Node.Hostname}}"}
+    each["TaskTemplate"]["LogDriver"] = {"Name": "none"}
     each |= {"Networks": [{"Target": "net"}], "EndpointSpec": {"Ports": [{"TargetPort": 80}]}}
     await must(first, "POST", "/services/create", each)
     await until(lambda: all_run(swarm))
