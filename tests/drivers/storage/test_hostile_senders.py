@@ -135,3 +135,11 @@ async def test_only_the_same_list_is_an_unchanged_context(trees: LinuxBuildTrees
         received = await trees.synchronize(NEXT, PART, Sender(pieces))
         assert received.is_new == (second not in entries)
     assert await trees.read((NEXT,), ["a", "b"]) == {"a": b"text"}
+
+
+def test_data_packets_are_read_as_they_were_written() -> None:
+    edges = (0, 1, 127, 128, (1 << 14) - 1, 1 << 14, (1 << 21) - 1, 1 << 21)
+    for number in edges:
+        for size in edges:
+            (packet,) = packets.packets([packets.framed(packets.DATA, number, b'"' * size)])
+            assert (packet.kind, packet.number, packet.data) == (packets.DATA, number, b'"' * size)

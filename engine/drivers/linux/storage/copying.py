@@ -15,6 +15,8 @@ from engine.drivers.linux.storage.worker import shifted
 from engine.drivers.linux.storage.xattrs import is_private
 
 _COPY_BYTES = 1 << 26
+_SMALL_BYTES = 32 << 10
+"""A smaller file is read and written: two system calls instead of four, and few blocks that could be shared."""
 
 
 class Copy:
@@ -120,8 +122,12 @@ def copy_content(
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         writer = os.open(name if new_name is None else new_name, flags, 0o600, dir_fd=target)
         try:
-            while _copy_some(reader, writer):
-                pass
+            head = os.read(reader, _SMALL_BYTES)
+            if len(head) == _SMALL_BYTES or os.write(writer, head) < len(head):
+                os.lseek(reader, 0, os.SEEK_SET)
+                os.lseek(writer, 0, os.SEEK_SET)
+                while _copy_some(reader, writer):
+                    pass
             if finish is not None:
                 finish(reader, writer)
         finally:

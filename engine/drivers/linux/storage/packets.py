@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import marshal
+import re
 import stat
 from collections.abc import Iterable, Iterator
 
@@ -28,6 +29,8 @@ _KINDS = (
     (GO_SOCKET, stat.S_IFSOCK),
 )
 _SPECIAL = ((GO_SETUID, stat.S_ISUID), (GO_SETGID, stat.S_ISGID), (GO_STICKY, stat.S_ISVTX))
+_USUAL_DATA = re.compile(rb"\x08\x02\x18([\x80-\xff]{0,2}[\0-\x7f])(?:\x22([\x80-\xff]{0,2}[\0-\x7f]))?")
+"""How two of three packets begin: DATA, the file's number, and the length of the data if there is any."""
 
 
 class Entry:
@@ -144,6 +147,11 @@ def _bytes(field: int, value: bytes) -> bytes:
 def _packet(message: bytes) -> Packet:
     packet = Packet()
     packet.message = message
+    if usual := _USUAL_DATA.match(message, HEAD_BYTES):
+        packet.kind, packet.number, packet.data = DATA, _short(usual[1]), message[usual.end() :]
+        if len(packet.data) == _short(usual[2] or b""):
+            return packet
+        packet.data = b""
     for field, value in _fields(message, HEAD_BYTES):
         if field == 1:
             packet.kind = _int(value)
@@ -154,6 +162,12 @@ def _packet(message: bytes) -> Packet:
         elif field == 4:
             packet.data = _raw(value)
     return packet
+
+
+def _short(digits: bytes) -> int:
+    """Return a varint of at most three bytes."""
+    value = int.from_bytes(digits, "little")
+    return value & 0x7F | value >> 1 & 0x3F80 | value >> 2 & 0x1FC000
 
 
 def _entry(body: bytes) -> Entry:

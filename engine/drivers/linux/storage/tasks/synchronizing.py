@@ -80,7 +80,7 @@ class _Receiver:
 
     def __init__(self, directory: str, previous: str, listing: BinaryIO) -> None:
         self._listing = listing
-        self._replies = bytearray()
+        self._replies: list[bytes] = []
         self._links = Table()
         """Further names of files, whose contents may not have arrived yet."""
         self._tree = Root(directory)
@@ -113,11 +113,12 @@ class _Receiver:
         return {"size": self._size, "unchanged": not self._differs, "changed": self._changed, "names": self._names}
 
     def _answering(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
-        """Send the replies to each chunk together, before waiting for the next one."""
+        """Send replies before waiting for a chunk. They are gathered while the client has enough to do."""
         for chunk in chunks:
             yield chunk
-            _say(bytes(self._replies))
-            self._replies.clear()
+            if len(self._requested) - len(self._replies) < REQUESTS_MAX // 2:
+                _say(b"".join(self._replies))
+                self._replies.clear()
 
     def _take(self, packet: Packet) -> bool:
         """Take a packet. Returns whether it was the last one."""
@@ -140,14 +141,14 @@ class _Receiver:
         if self._is_told and not self._requested and not self._is_complete:
             self._is_complete = True
             self._finish()
-            self._replies += packets.framed(packets.END)
+            self._replies.append(packets.framed(packets.END))
         return False
 
     def _request_more(self) -> None:
         while self._next < self._entries and len(self._requested) < REQUESTS_MAX:
             if self._wanted.get(_key(self._next)) is not None:
                 self._requested.add(self._next)
-                self._replies += packets.framed(packets.REQUEST, self._next)
+                self._replies.append(packets.framed(packets.REQUEST, self._next))
             self._next += 1
 
     # -- attributes ----------------------------------------------------------------------------------------------------
