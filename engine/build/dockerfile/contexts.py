@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.decider import Rejected
+from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import reference as references
 from engine.build import ignore
 from engine.build.dockerfile import platforms
@@ -148,7 +148,13 @@ class Contexts:
             return ()
         if self._ignore is None:
             output = self._local("context", f"[internal] load {IGNORE_FILE}", follow=[IGNORE_FILE], hint=IGNORE_FILE)
-            files = yield ReadFiles(graph=assemble(output), paths=(IGNORE_FILE,))
+            try:
+                files = yield ReadFiles(graph=assemble(output), paths=(IGNORE_FILE,))
+            except Rejected as error:
+                # A client need not have a context. After any other error, it would send the files that it should not.
+                if error.reason is not Reason.NOT_FOUND:
+                    raise
+                files = {}
             self._ignore = files.get(IGNORE_FILE, b"")
         return self._patterns()
 

@@ -36,7 +36,7 @@ from engine.build.messages import NS
 from engine.build.operations import Source
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import BuildTrees, Tree
-from engine.errors import PortError
+from engine.errors import Fault, PortError
 from engine.reactors.build.progress import Warned
 from engine.reactors.build.results import Build, Pin, together
 from engine.reactors.build.solver import Failed, Solver
@@ -76,8 +76,10 @@ class Frontend:
                 return cast(T, outcome.value)
             try:
                 reply, failure = await self._answer(build, outcome), None
-            except (Rejected, PortError) as error:
-                failure = error if isinstance(error, Rejected) else Rejected(Reason.SYSTEM, error.message)
+            except Rejected as error:
+                failure = error
+            except PortError as error:
+                failure = Rejected(Reason.NOT_FOUND if error.fault is Fault.NOT_FOUND else Reason.SYSTEM, error.message)
             is_long = is_long or _may_take_long(reply)
 
     async def _answer(self, build: Build, question: Question) -> object:

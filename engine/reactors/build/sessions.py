@@ -78,7 +78,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
         except grpc.Status as status:
             if status.code != tolerated:
-                raise PortError("session", status.message) from status
+                fault = Fault.NOT_FOUND if status.code == grpc.NOT_FOUND else Fault.SYSTEM
+                raise PortError("session", status.message, fault=fault) from status
 
 
 def bare_id(session_id: str) -> str:

@@ -97,8 +97,9 @@ def build_text(
     images: Mapping[str, bytes] = IMAGES,
     inputs: Mapping[str, Graph] | None = None,
     warnings: list[LintWarning] | None = None,
+    no_context: Reason | None = None,
 ) -> Built:
-    """Build a Dockerfile. files: `local://context/.dockerignore` etc."""
+    """Build a Dockerfile. files: `local://context/.dockerignore` etc. no_context: why reading it fails."""
     data = text.encode() if isinstance(text, str) else text
     known = {"local://dockerfile/Dockerfile": data, **(files or {})}
     questions: list[Question] = []
@@ -107,6 +108,8 @@ def build_text(
     def answer(question: Question) -> Any:
         questions.append(question)
         match question:
+            case ReadFiles(paths=(".dockerignore",)) if no_context:
+                raise Rejected(no_context, "no context")
             case ReadFiles():
                 return _files(question, known)
             case ResolveImages():

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from engine.aggregates.decider import Reason, Rejected
 from engine.build.dockerfile.interface import DockerfileError, ExternalFrontend, Outcome, ResolveImages
 from engine.build.operations import Copy, Exec, File, MountType, Network, Source
 from tests.build.dockerfile.support import build_text, lines_of
@@ -213,3 +214,9 @@ def test_call_outline_tells_what_a_target_takes() -> None:
         "TARGET: one\n\nBUILD ARG   VALUE   DESCRIPTION\nV                   the version\n\n"
         "SECRET   REQUIRED\ns        true\n\n"
     )
+
+
+def test_a_client_needs_no_context_but_a_broken_one_is_not_sent_whole() -> None:
+    assert build_text("FROM busybox", no_context=Reason.NOT_FOUND).names
+    with pytest.raises(Rejected, match="no context"):
+        build_text("FROM busybox\nCOPY . /", no_context=Reason.SYSTEM)
