@@ -7,7 +7,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.build.dockerfile import directives, lines, outline, platforms
 from engine.build.dockerfile.contexts import Contexts
 from engine.build.dockerfile.convert import convert
@@ -24,6 +23,7 @@ from engine.build.dockerfile.interface import (
     Outcome,
     Question,
     Request,
+    UnsupportedError,
     Warn,
 )
 from engine.build.dockerfile.lint import NO_EMPTY_CONTINUATION, Choice, Linter, parse_choice
@@ -44,7 +44,8 @@ _CAPABILITIES = frozenset(
 
 def build(request: Request) -> Frontend:
     """Convert a Dockerfile. Raises DockerfileError, and Rejected for invalid options."""
-    _check_capabilities(request.options.get("frontend.caps", ""))
+    capabilities = request.options.get("frontend.caps", "").split(",")
+    _check_capabilities([one for one in capabilities if "+forward" not in one])  # another frontend may have the others
     contexts = Contexts(request)
     file = None
     try:
@@ -54,15 +55,16 @@ def build(request: Request) -> Frontend:
         external = _external(request.options, file.data)
         if external is not None:
             return external
+        _check_capabilities(capabilities)
         return (yield from _answer(request, options, contexts, file, vertex))
     except Fault as fault:
         raise DockerfileError(fault.message, fault.places, file) from fault
 
 
-def _check_capabilities(wanted: str) -> None:
-    for name in filter(None, (one.partition("+")[0] for one in wanted.split(","))):
+def _check_capabilities(wanted: list[str]) -> None:
+    for name in filter(None, (one.partition("+")[0] for one in wanted)):
         if name not in _CAPABILITIES:
-            raise Rejected(Reason.NOT_IMPLEMENTED, f"unsupported frontend capability {name}")
+            raise UnsupportedError("unsupported frontend capability", "FrontendCap", name)
 
 
 def is_own(image: str) -> bool:
@@ -107,7 +109,7 @@ def _answer(
             except Fault as found:
                 fault = found
             return Outcome(metadata=outline.check(linter.findings, fault, file))
-    raise Rejected(Reason.NOT_IMPLEMENTED, f"unsupported request {wanted}")
+    raise UnsupportedError("unsupported request", "Subrequest", wanted)
 
 
 def _images(

@@ -152,6 +152,16 @@ class DockerfileError(Rejected):
         self.file = file
 
 
+class UnsupportedError(Rejected):
+    """The frontend lacks a capability or a request, so that the client can try another way. kind: BuildKit's name of
+    the error, `FrontendCap` or `Subrequest`."""
+
+    def __init__(self, words: str, kind: str, name: str) -> None:
+        super().__init__(Reason.NOT_IMPLEMENTED, f"{words} {name}")
+        self.kind = kind
+        self.name = name
+
+
 Frontend = Generator[Question, Any, Outcome | ExternalFrontend]
 
 

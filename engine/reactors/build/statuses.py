@@ -8,7 +8,7 @@ import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.build import messages as m
-from engine.build.dockerfile.interface import DockerfileError
+from engine.build.dockerfile.interface import DockerfileError, UnsupportedError
 from engine.build.graph import Range, SourceFile
 from engine.build.wire import encode
 from engine.errors import Fault, PortError
@@ -79,6 +79,9 @@ def status_of_failure(error: Rejected | PortError) -> Status:
     details: tuple[m.Detail, ...] = ()
     if isinstance(error, DockerfileError) and error.file is not None:
         details = tuple(_place(error.file, ranges) for ranges in error.ranges)
+    if isinstance(error, UnsupportedError):
+        kind = f"github.com/moby/buildkit/errdefs.{error.kind}+json"
+        details = (m.Detail(type_url=kind, value=msgspec.json.encode({"name": error.name})),)
     failure = m.Failure(code=code, message=error.message, details=details)
     return Status(code, error.message, encode(failure) if details else b"")
 

@@ -7,7 +7,13 @@ import json
 import pytest
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.build.dockerfile.interface import DockerfileError, ExternalFrontend, Outcome, ResolveImages
+from engine.build.dockerfile.interface import (
+    DockerfileError,
+    ExternalFrontend,
+    Outcome,
+    ResolveImages,
+    UnsupportedError,
+)
 from engine.build.operations import Copy, Exec, File, MountType, Network, Source
 from tests.build.dockerfile.support import build_text, lines_of
 
@@ -220,3 +226,11 @@ def test_a_client_needs_no_context_but_a_broken_one_is_not_sent_whole() -> None:
     assert build_text("FROM busybox", no_context=Reason.NOT_FOUND).names
     with pytest.raises(Rejected, match="no context"):
         build_text("FROM busybox\nCOPY . /", no_context=Reason.SYSTEM)
+
+
+def test_a_missing_capability_is_named_unless_another_frontend_may_have_it() -> None:
+    wanted = {"frontend.caps": "new+forward"}
+    assert isinstance(build_text("# syntax=other\n", wanted).outcome, ExternalFrontend)
+    with pytest.raises(UnsupportedError) as refused:
+        build_text("FROM scratch", wanted)
+    assert (refused.value.kind, refused.value.name) == ("FrontendCap", "new")
