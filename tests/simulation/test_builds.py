@@ -11,7 +11,7 @@ from engine.build import messages as m
 from engine.build import operations as op
 from engine.build.wire import encode
 from engine.reactors.build.bridge import SERVICE
-from engine.reactors.build.control import LENDING_S
+from engine.reactors.build.control import LINGER_S
 from tests.compat.test_build_protocol import CONTROL, calling, solving, step
 from tests.simulation.lives import IMAGE
 from tests.simulation.test_mended import World, play
@@ -35,9 +35,9 @@ def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
                 await caller.call(f"{SERVICE}/Solve", request, (("buildkit-controlapi-buildid", "endless"),))
                 begun = trio.current_time()
                 request = encode(m.SolveRequest(ref="lender", session="lent", definition=image.definition))
-                with trio.fail_after(LENDING_S + 60):
+                with trio.fail_after(LINGER_S + 60):
                     await caller.call(f"{CONTROL}/Solve", request)
-                assert trio.current_time() - begun >= LENDING_S
+                assert trio.current_time() - begun >= LINGER_S
                 nursery.cancel_scope.cancel()
 
     play(tmp_path, story)

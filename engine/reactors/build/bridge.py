@@ -108,7 +108,7 @@ class Bridge:
             return await self._frontend(request.frontend, request.frontend_attributes, request.frontend_inputs)
         return _returned(await self._returned.get())
 
-    def borrows(self, session_id: str) -> bool:
+    def reads_from(self, session_id: str) -> bool:
         """Return whether the build may read from this session of another build."""
         return bare_id(session_id) in self._build.named_sessions
 

@@ -40,7 +40,7 @@ STATUS_PAUSE_S = 0.1
 """Clients draw no more often."""
 BEGIN_S = 20.0
 """How long a call waits for the `Solve` of its build."""
-LENDING_S = 600.0
+LINGER_S = 600.0
 """How long a finished build keeps its session open for others. They read their contexts first, after their pulls."""
 
 
@@ -134,7 +134,7 @@ class Control:
     async def _solve(self, cause: Cause, call: Call) -> bytes:
         """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
         because the client closes the session when it has the answer. A failed build answers at once, any other after
-        LENDING_S at the latest."""
+        LINGER_S at the latest."""
         request = await read_request(call, m.SolveRequest)
         if trace := re.match("[0-9a-f]{2}-([0-9a-f]{32})-", call.metadata.get("traceparent", "")):
             cause = replace(cause, correlation=trace[1])
@@ -154,8 +154,8 @@ class Control:
             self._bridges.pop(request.ref, None)
             self._builds.history.keep(request.ref, details)
             self._wake()
-        with trio.move_on_after(LENDING_S):
-            while any(bridge.borrows(request.session) for bridge in self._bridges.values()):
+        with trio.move_on_after(LINGER_S):
+            while any(bridge.reads_from(request.session) for bridge in self._bridges.values()):
                 await self._changed.wait()
         return encode(m.SolveResponse(exporter_response=response))
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import random
 import stat
+import subprocess
+import sys
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
@@ -103,3 +105,10 @@ async def test_a_sender_cannot_fill_the_memory_of_the_worker(tmp_path: Path) -> 
         await trees.synchronize(NEXT, None, Sender(unfinished))
     with pytest.raises(PortError, match="are too large"):
         await trees.synchronize(NEXT, None, Sender([entry("f", xattrs={b"user.a": bytes(ENTRY_BYTES_MAX)})]))
+
+
+@pytest.mark.root
+def test_nothing_is_imported_inside_a_container(tmp_path: Path) -> None:
+    """CVE-2019-14271. The import would fail in this empty root."""
+    script = f"from {spilling.__name__} import *; os.chroot('{tmp_path}'); Table()[b''] = bytes(MEMORY_BYTES_MAX)"
+    subprocess.run((sys.executable, "-c", script), check=True)

@@ -34,7 +34,7 @@ from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.incoming import exchange, feed, save
 from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id
+from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id, inherit_directories
 from engine.drivers.linux.storage.lent_parts import discard_part, lend
 from engine.drivers.linux.storage.measuring import as_data, tree_sizes
 from engine.drivers.linux.storage.part_durability import names_in, recover_parts, settle_parts
@@ -273,6 +273,8 @@ class LinuxBuildTrees:
         return {path: base64.b64decode(one["data"]) for path, one in zip(paths, found, strict=True) if not one["error"]}
 
     async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+        """The layer borrows the part's directory. It is unpacked from the blob instead if another layer has done so, or
+        if the size of the files is unknown, as for a restored part."""
         chain_id = chain_id_of(parent, imported.diff_id)
         known = await self._layers.lookup(chain_id)
         if known is not None:
@@ -314,10 +316,14 @@ class LinuxBuildTrees:
             await self._run("subtract_tree", {**given, "directory": f"{directory}/diff"})
 
     async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
-        async with self._making(part, self.directories((layer,))) as directory, self._tasks:
+        """Unpacks the blob a second time, because only parts lend their files."""
+        lowers = self.directories((layer,))
+        async with self._making(part, lowers) as directory, self._tasks:
             fields = {"directory": f"{directory}/diff", "expects": "", "hashed": False, "below": None}
             with as_port_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
-                await self._workers.run_next("unpack", fields, data=blob.fileno())
+                found = await self._workers.run_next("unpack", fields, data=blob.fileno())
+                inherit = partial(inherit_directories, f"{directory}/diff", found["implied"], lowers)
+                await trio.to_thread.run_sync(inherit, limiter=self._limiter)
                 _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:

@@ -233,9 +233,14 @@ class LinuxLayerStore:
 
 def _publish(places: Places, tree: Tree, meta: LayerMeta, lowers: tuple[str, ...]) -> None:
     """Set the attributes of implied directories, write meta.json, and rename the directory."""
-    for path in ("", *tree.implied):
-        _inherit(f"{tree.directory}/diff", path, lowers, root=path == "")
+    inherit_directories(f"{tree.directory}/diff", tree.implied, lowers)
     _install(places, tree.directory, meta)
+
+
+def inherit_directories(diff: str, implied: Sequence[str], lowers: tuple[str, ...]) -> None:
+    """Give the directories without an entry in the archive the attributes that they have below. Raises OSError."""
+    for path in ("", *implied):
+        _inherit(diff, path, lowers, root=path == "")
 
 
 def _install(places: Places, directory: str, meta: LayerMeta) -> None:

@@ -62,8 +62,10 @@ def _below(root: Root, place: bytes, patterns: list[bytes]) -> Iterator[bytes]:
         yield place
     elif root.is_directory(place):
         fd = root.directory(place)
-        names = sorted_names(fd)
-        os.close(fd)
+        try:
+            names = sorted_names(fd)
+        finally:
+            os.close(fd)
         try:
             for name in names:
                 if name_matches(os.fsdecode(patterns[0]), os.fsdecode(name)):

@@ -3,8 +3,8 @@
 A table is a dictionary while it is small. Then it spills into a temporary SQLite database: a file without a name, in
 the directory that SQLITE_TMPDIR names (workers.py). Standard library only, because workers import it.
 
-SQLite is imported at the first spill. A worker that has changed its root must therefore keep its tables in
-memory, and not call `sorted_names`: it would load the container's libraries (CVE-2019-14271).
+SQLite is imported at the first spill. A worker that has changed its root never spills, because it would load the
+container's libraries (CVE-2019-14271).
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ MEMORY_BYTES_MAX = 6 << 20
 NAMES_MAX = 20_000
 """The names of one directory that are sorted in memory."""
 _ITEM_BYTES = 120
+_HOST_ROOT = os.stat("/")
 
 
 class Table:
-    """A mapping of bytes to bytes. All methods raise OSError if the disk fails. spills: False keeps it in memory."""
+    """A mapping of bytes to bytes. All methods raise OSError if the disk fails."""
 
-    def __init__(self, *, spills: bool = True) -> None:
-        self._spills = spills
+    def __init__(self) -> None:
         self._items: dict[bytes, bytes] = {}
         self._size = 0
         self._database: _Database | None = None
@@ -40,9 +40,11 @@ class Table:
         if self._database is not None:
             self._database.run("REPLACE INTO items VALUES (?, ?)", key, value)
             return
+        if key in self._items:
+            self.pop(key)
         self._items[key] = value
         self._size += _ITEM_BYTES + len(key) + len(value)
-        if self._size > MEMORY_BYTES_MAX and self._spills:
+        if self._size > MEMORY_BYTES_MAX and os.path.samestat(os.stat("/"), _HOST_ROOT):
             items, self._items, self._database = self._items, {}, _Database()
             for each in items:
                 self[each] = items[each]

@@ -83,15 +83,13 @@ def left_out() -> Iterator[None]:
 class TreeWriter:
     """Writes entries to a file descriptor (a pipe or a file), in the order of the calls. `finish` ends the archive."""
 
-    def __init__(
-        self, fd: int, *, hidden: Collection[bytes] = (), latest_s: int | None = None, spills: bool = False
-    ) -> None:
-        """hidden: directories whose contents are omitted. latest_s: replaces later times. spills: see Table."""
+    def __init__(self, fd: int, *, hidden: Collection[bytes] = (), latest_s: int | None = None) -> None:
+        """hidden: directories whose contents are omitted. latest_s: replaces later times."""
         self._latest_s = latest_s
         self._fd = fd
         self._hidden = frozenset(hidden)
         self._waiting = bytearray()
-        self._links = Table(spills=spills)
+        self._links = Table()
         self.content_bytes = 0
 
     def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:

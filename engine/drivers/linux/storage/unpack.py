@@ -73,15 +73,15 @@ class Rules:
 
 
 class Unpacker:
-    """Applies one archive below `root_fd` / `destination`. Set the umask to 0 before. spills: see Table."""
+    """Applies one archive below `root_fd` / `destination`. Set the umask to 0 before."""
 
-    def __init__(self, root_fd: int, rules: Rules, destination: bytes = b"", *, spills: bool = False) -> None:
+    def __init__(self, root_fd: int, rules: Rules, destination: bytes = b"") -> None:
         self._root_fd = root_fd
         self._rules = rules
         self._resolve = RESOLVE_IN_ROOT | (RESOLVE_NO_XDEV if rules.layer else 0)
         self._destination = destination.strip(b"/")
         self._dirs: dict[bytes, int] = {}
-        self._directory_times = Table(spills=spills)
+        self._directory_times = Table()
         """In ns, as digits."""
         self._brought: set[bytes] = set()
         """The paths that this archive created, if it is merged with existing files."""

@@ -76,7 +76,7 @@ def receive_tree(fields: dict[str, Any]) -> dict[str, Any]:
     directory (exists, empty)."""
     raw = io.FileIO(0, closefd=False)
     root = Root(fields["directory"])
-    unpacker = Unpacker(root.fd, Rules(layer=False, owner=(0, 0)), spills=True)
+    unpacker = Unpacker(root.fd, Rules(layer=False, owner=(0, 0)))
     try:
         reader = TarReader(plain_source(raw))
         unpacker.apply(reader)
@@ -93,7 +93,7 @@ def archive_tree(fields: dict[str, Any]) -> None:
     """Write a tar of the whole tree to stdout. fields: place, lowers."""
     with stage_of(fields["place"]) as stage:
         root = stage.readable(fields["lowers"])
-        writer, fd = TreeWriter(1, spills=True), root.directory(b"")
+        writer, fd = TreeWriter(1), root.directory(b"")
         for path, found in walk(fd, b""):
             with left_out():
                 writer.entry(b"/proc/self/fd/%d/%s" % (fd, path), path, found)
@@ -222,7 +222,7 @@ def _unpacked(
     with open(source.open(place, os.O_RDONLY), "rb", buffering=0) as file:
         reader = TarReader(plain_source(file))
         try:
-            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), into, spills=True).apply(reader)
+            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), into).apply(reader)
             reader.drain()
         except (TarError, UnpackError, CompressionError) as error:
             raise TaskError("invalid", f"failed to unpack {os.fsdecode(path)}: {error}") from error

@@ -46,7 +46,7 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
     `changes`, and destination. The file is synced, because it becomes a blob by a rename."""
     with open(fields["destination"], "xb+") as file:
         follower = _Follower(file.fileno())
-        writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"), spills=True)
+        writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
         if fields.get("whole"):
             archive_compared(writer, fields)
         else:

@@ -85,11 +85,11 @@ def subtract_tree(fields: Fields) -> None:
         stage_of(fields["place"]) as stage,
         tempfile.TemporaryFile(buffering=0, dir=f"{fields['directory']}/..") as tar,
     ):
-        writer = TreeWriter(tar.fileno(), spills=True)
+        writer = TreeWriter(tar.fileno())
         upper = f"/proc/self/fd/{stage.readable(fields['upper']).fd}"
         archive_compared(writer, {"upper": upper, "lowers": fields["lower"]})
         writer.finish()
         tar.seek(0)
         target = Root(fields["directory"])
-        Unpacker(target.fd, Rules(layer=True), spills=True).apply(TarReader(plain_source(tar)))
+        Unpacker(target.fd, Rules(layer=True)).apply(TarReader(plain_source(tar)))
         target.close()

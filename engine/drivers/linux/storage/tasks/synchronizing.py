@@ -76,7 +76,10 @@ class _File:
 
 
 class _Receiver:
-    """Its tables have saved entries by their numbers."""
+    """One transfer. The client lists its entries, which are numbered in that order. Directories and symbolic links are
+    created at once; regular files are requested, and their data arrives while the list goes on. When the list has ended
+    and no request is open, `_finish` adds hard links and the times of directories. Entries that wait for one of these
+    phases are in tables, by their numbers."""
 
     def __init__(self, directory: str, previous: str, listing: BinaryIO) -> None:
         self._listing = listing
@@ -98,7 +101,7 @@ class _Receiver:
         self._requested: set[int] = set()
         self._open: dict[int, _File] = {}
         self._directories = Table()
-        self._is_told = self._is_complete = False
+        self._is_listed = self._is_complete = False
         self._size = self._unreported = 0
         self._parent = b"", self._tree.directory(b"")
 
@@ -123,11 +126,11 @@ class _Receiver:
     def _take(self, packet: Packet) -> bool:
         """Take a packet. Returns whether it was the last one."""
         if packet.kind == packets.STAT:
-            if self._is_told:
+            if self._is_listed:
                 raise PacketError("an entry follows the end of the list")
             self._listing.write(packet.message)
             if packet.entry is None:
-                self._is_told = True
+                self._is_listed = True
                 self._compare_count()
             else:
                 self._entry(packet.entry)
@@ -138,7 +141,7 @@ class _Receiver:
         elif packet.kind == packets.END:
             return True
         self._request_more()
-        if self._is_told and not self._requested and not self._is_complete:
+        if self._is_listed and not self._requested and not self._is_complete:
             self._is_complete = True
             self._finish()
             self._replies.append(packets.framed(packets.END))
@@ -169,10 +172,10 @@ class _Receiver:
         if not self._differs:
             self._make_same()
         if self._before is not None and not stat.S_ISDIR(entry.mode):
-            self._name(entry.path)
+            self._note_change(entry.path)
         self._make(entry, number)
 
-    def _name(self, path: bytes) -> None:
+    def _note_change(self, path: bytes) -> None:
         """A file that is not as it was."""
         self._changed += 1
         if len(self._names) < _NAMES_MAX:
@@ -191,7 +194,7 @@ class _Receiver:
             return
         fd = self._before.directory(b"")
         try:
-            self._missing = _count(fd) - (self._entries - self._new)
+            self._missing = sum(1 for _ in walk(fd, b"")) - (self._entries - self._new)
         finally:
             os.close(fd)
         if self._missing and not self._differs:
@@ -243,7 +246,7 @@ class _Receiver:
             return
         else:
             os.mknod(name, entry.mode, os.makedev(*entry.device), dir_fd=parent)
-        _dress(path, entry)
+        _set_attributes(path, entry)
 
     def _place(self, path: bytes) -> tuple[int, bytes]:
         """Return (fd of the directory, name). Entries are sorted, so the directory is usually the last one."""
@@ -263,13 +266,13 @@ class _Receiver:
             view = memoryview(packet.data)
             while view:
                 view = view[os.write(file.fd, view) :]
-            self._count(len(packet.data))
+            self._add_progress(len(packet.data))
             return
         del self._open[packet.number]
         self._requested.remove(packet.number)
         with contextlib.suppress(OSError):  # without xattrs, the digest is computed again later
             os.setxattr(file.fd, DIGEST_XATTR, file.digest.digest())
-        _dress(file.fd, file.entry)
+        _set_attributes(file.fd, file.entry)
         os.close(file.fd)
 
     def _create(self, number: int) -> _File:
@@ -284,7 +287,7 @@ class _Receiver:
         self._open[number] = _File(entry, os.open(name, flags, entry.mode & 0o777, dir_fd=parent))
         return self._open[number]
 
-    def _count(self, size: int) -> None:
+    def _add_progress(self, size: int) -> None:
         self._size += size
         self._unreported += size
         if self._unreported >= _REPORT_BYTES:
@@ -311,7 +314,7 @@ class _Receiver:
         try:
             for path, found in walk(fd, b""):
                 if not stat.S_ISDIR(found.st_mode) and not self._tree.has(path):
-                    self._name(path)
+                    self._note_change(path)
         finally:
             os.close(fd)
 
@@ -343,7 +346,7 @@ def _checked(path: bytes) -> bytes:
     return b"/".join(parts)
 
 
-def _dress(path: str | int, entry: Entry) -> None:
+def _set_attributes(path: str | int, entry: Entry) -> None:
     """Set an entry's owner, permissions, attributes and times. path: a path, or the descriptor of a regular file that
     belongs to root and has the entry's permissions."""
     options: dict[str, Any] = {} if isinstance(path, int) else {"follow_symlinks": False}
@@ -355,20 +358,6 @@ def _dress(path: str | int, entry: Entry) -> None:
         with contextlib.suppress(OSError):
             os.setxattr(path, name, value, **options)
     os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), **options)
-
-
-def _count(directory: int) -> int:
-    """Return the number of entries below a directory."""
-    total = 0
-    for entry in os.scandir(directory):
-        total += 1
-        if entry.is_dir(follow_symlinks=False):
-            fd = os.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-            try:
-                total += _count(fd)
-            finally:
-                os.close(fd)
-    return total
 
 
 # -- sending -----------------------------------------------------------------------------------------------------------
