@@ -12,8 +12,10 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable
+from functools import partial
 
 from engine.drivers.linux.storage.copying import copy_content, copy_xattrs
+from engine.drivers.linux.storage.forking import Job, run_all
 from engine.drivers.linux.storage.rooted import Root, joined, split
 from engine.drivers.linux.storage.spilling import Table, inode_of, sorted_names
 from engine.drivers.linux.storage.unpack import remove_tree
@@ -21,6 +23,7 @@ from engine.drivers.linux.storage.worker import TaskError
 
 DIRECTORY_MODE = 0o755
 AS_IT_IS = -1
+_WAITING_FILES_MAX, _WAITING_DIRECTORIES_MAX = 4096, 200
 _FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 Selection = Callable[[str], bool]
@@ -84,6 +87,10 @@ class Copier:
         self._replace = replace
         self._copied = Table()
         """The copies of files with several names, by inode."""
+        self._waiting: list[Job] = []
+        """Copies of regular files, which `_catch_up` makes side by side."""
+        self._walked: list[_Directory] = []
+        """They stay open, and get their attributes after their files. After an error the worker ends."""
 
     def copy(self, source: Root, path: bytes, destination: bytes, *, follow: bool, contents: bool) -> None:
         """path: in the source, without wildcards. destination: a directory if it ends with a slash. contents: copy the
@@ -110,6 +117,7 @@ class Copier:
         try:
             self._make_room(into_fd, base, place)
             self._file(fd, name, into_fd, base, place, found)
+            self._catch_up()
         finally:
             os.close(fd)
             os.close(into_fd)
@@ -131,25 +139,27 @@ class Copier:
             os.close(fd)
 
     def _whole(self, source: Root, found_at: bytes, place: bytes, found: os.stat_result) -> None:
-        fd = source.directory(found_at)
-        top = _Directory(None, place, fd, found)
-        try:
-            self._directory(top, b"", selected=True)
-        finally:
-            top.close()
+        self._directory(_Directory(None, place, source.directory(found_at), found), b"", selected=True)
+        self._catch_up()
 
     def _directory(self, directory: _Directory, below: bytes, *, selected: bool) -> None:
         if selected:
             self._make(directory)
         for name in sorted_names(directory.source):
             self._child(directory, name, joined(below, name))
-        if directory.target < 0:
-            return
-        here, there = directory.source, directory.target
-        if directory.is_new or directory.above is not None:
-            self._attributes.apply(here, there, directory.found)
-        else:
-            self._attributes.stamp(there, directory.found)
+            if len(self._waiting) >= _WAITING_FILES_MAX or len(self._walked) >= _WAITING_DIRECTORIES_MAX:
+                self._catch_up()
+        self._walked.append(directory)
+
+    def _catch_up(self) -> None:
+        run_all(self._waiting)
+        for directory in self._walked:
+            if directory.target >= 0 and (directory.is_new or directory.above is not None):
+                self._attributes.apply(directory.source, directory.target, directory.found)
+            elif directory.target >= 0:
+                self._attributes.stamp(directory.target, directory.found)
+            directory.close()
+        self._waiting, self._walked = [], []
 
     def _child(self, directory: _Directory, name: bytes, below: bytes) -> None:
         selected = self._selected is None or self._selected(os.fsdecode(below))
@@ -159,10 +169,7 @@ class Copier:
         place = joined(directory.place, name)
         if stat.S_ISDIR(found.st_mode):
             child = _Directory(directory, place, os.open(name, _FLAGS, dir_fd=directory.source), found)
-            try:
-                self._directory(child, below, selected=selected)
-            finally:
-                child.close()
+            self._directory(child, below, selected=selected)
         elif selected:
             target = self._make(directory)
             if not directory.is_new:
@@ -205,11 +212,13 @@ class Copier:
         """Copy anything except a directory. place: the path in the target."""
         if found.st_nlink > 1:
             if first := self._copied.get(inode_of(found)):
+                self._catch_up()
                 self._target.link(first, target, base)
                 return
             self._copied[inode_of(found)] = place
         if stat.S_ISREG(found.st_mode):
-            copy_content(source, target, name, base, lambda old, new: self._attributes.apply(old, new, found))
+            finish = partial(self._attributes.apply, found=found)
+            self._waiting.append(partial(copy_content, source, target, name, base, finish))
             return
         if stat.S_ISLNK(found.st_mode):
             os.symlink(os.readlink(name, dir_fd=source), base, dir_fd=target)
