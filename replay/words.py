@@ -189,11 +189,11 @@ def _of_plugins(event: Event) -> str:
             return f"subnet {', '.join(pool.subnet for pool in event.pools)} given by its plugin"
         case network.EndpointAssigned():
             return f"plugins joined container {short(event.endpoint.container_id)} with {_joined(event.endpoint)}"
-        case grants.GrantRecorded(grant=grant) | grants.GrantReturned(grant=grant):
+        case grants.GrantRecorded(grant=grant) | grants.GrantReleased(grant=grant):
             what = f"{grant.kind.value} {grant.address or grant.subnet or short(grant.endpoint_id)}".strip()
             if isinstance(event, grants.GrantRecorded):
                 return f"{what} kept by plugin {grant.plugin}"
-            return f"{what} written off: {event.error}" if event.error else f"{what} returned to plugin {grant.plugin}"
+            return f"{what} written off: {event.error}" if event.error else f"{what} released by plugin {grant.plugin}"
     return ""
 
 

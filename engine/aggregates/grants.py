@@ -31,7 +31,7 @@ class RecordGrant(GrantCommand, frozen=True, kw_only=True):
     pool_id: str = ""
 
 
-class ReportGrantReturned(GrantCommand, frozen=True, kw_only=True):
+class ReportGrantReleased(GrantCommand, frozen=True, kw_only=True):
     """error: why the plugin has not confirmed it."""
 
     error: str = ""
@@ -43,8 +43,8 @@ class GrantRecorded(Event, frozen=True, kw_only=True):
     pool_id: str = ""
 
 
-class GrantReturned(Event, frozen=True, kw_only=True):
-    NAME: ClassVar[str] = "grants.returned"
+class GrantReleased(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.released"
     grant: Grant
     error: str = ""
 
@@ -57,17 +57,17 @@ class GrantsState(msgspec.Struct, frozen=True, kw_only=True):
     pool_ids: Mapping[str, str] = {}
 
 
-def decide(state: GrantsState, command: RecordGrant | ReportGrantReturned) -> tuple[Event, ...]:
+def decide(state: GrantsState, command: RecordGrant | ReportGrantReleased) -> tuple[Event, ...]:
     grant = command.grant
-    if isinstance(command, ReportGrantReturned):
-        return (GrantReturned(grant=grant, error=command.error),) if grant in state.held else ()
+    if isinstance(command, ReportGrantReleased):
+        return (GrantReleased(grant=grant, error=command.error),) if grant in state.held else ()
     known = grant in state.held and command.pool_id in ("", state.pool_ids.get(grant.subnet))
     return () if known else (GrantRecorded(grant=grant, pool_id=command.pool_id),)
 
 
-def evolve(state: GrantsState, event: GrantRecorded | GrantReturned) -> GrantsState:
+def evolve(state: GrantsState, event: GrantRecorded | GrantReleased) -> GrantsState:
     grant = event.grant
-    if isinstance(event, GrantReturned):
+    if isinstance(event, GrantReleased):
         held = tuple(each for each in state.held if each != grant)
         return replace(state, held=held, pool_ids=state.pool_ids if held else {})
     if event.pool_id:
@@ -81,6 +81,6 @@ DECIDER: Decider[GrantsState] = Decider(
     decide=decide,
     evolve=evolve,
     terminal=lambda state: not state.held,
-    commands=(RecordGrant, ReportGrantReturned),
-    events=(GrantRecorded, GrantReturned),
+    commands=(RecordGrant, ReportGrantReleased),
+    events=(GrantRecorded, GrantReleased),
 )

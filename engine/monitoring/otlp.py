@@ -13,13 +13,13 @@ from urllib.parse import unquote, urlsplit
 import httpx
 import trio
 
+from engine.aggregates.values.traceparent import EXPORT_SPANS
 from engine.build.wire import Message
 from engine.errors import PortError, ungrouped
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone
 from engine.monitoring.posting import DEADLINE_S, post
 
-EXPORT = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 INTERNAL, SERVER = 1, 2
 
 
@@ -122,7 +122,9 @@ class Collector:
             async with trio.open_nursery() as nursery:
                 await nursery.start(caller.connection.run)
                 try:
-                    await caller.call(EXPORT, request, tuple((key.lower(), it) for key, it in self._headers.items()))
+                    await caller.call(
+                        EXPORT_SPANS, request, tuple((key.lower(), it) for key, it in self._headers.items())
+                    )
                 except (grpc.Status, Gone) as error:
                     raise PortError("export", f"the receiver refused: {error!s:.200}") from error
                 nursery.cancel_scope.cancel()

@@ -18,6 +18,7 @@ from quart import Response
 
 from engine.aggregates import build
 from engine.aggregates.decider import Recorded
+from engine.aggregates.values.traceparent import traceparent
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
 from engine.api.http.versions import ENGINE_VERSION
@@ -30,7 +31,6 @@ logger = logging.getLogger("ishmael.traces")
 SPANS_MAX, BATCHES_MAX, BATCH_BYTES_MAX = 2048, 16, 1 << 20
 """While the collector does not answer, older spans and older batches of clients are dropped."""
 BATCH_S, AGAIN_S = 1.0, 30.0
-_PARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
 
 
 class Tracer:
@@ -58,13 +58,13 @@ class Tracer:
         self._spans.append(replace(span, ended_ns=at, attributes=otlp.attributes(facts), status=status))
 
     async def __call__(self, request: EngineRequest, route: Route) -> Response:
-        parent = _PARENT.match(request.headers.get("traceparent", ""))
-        if parent is not None and not int(parent[3], 16) & 1:
+        parent = traceparent(request.headers.get("traceparent", ""))
+        if parent is not None and not int(parent["flags"], 16) & 1:
             return await route()  # the client does not record this trace
         now_ns, correlation, status = self._context.clock.now_ns, request.state["correlation"], 0
         path = request.url_rule.rule if request.url_rule is not None else ""
         name = f"{request.method} {path}" if path else "HTTP"
-        span = self._begin(name, correlation, bytes.fromhex(parent[2] if parent else ""), now_ns())
+        span = self._begin(name, correlation, bytes.fromhex(parent["span"] if parent else ""), now_ns())
 
         def record() -> None:
             facts = {
@@ -96,11 +96,15 @@ class Tracer:
             case build.BuildStepFailed() if event.part and event.part in spans:
                 self._end(spans.pop(event.part), event.at, facts, failed=True)
             case build.BuildStepDone(step=step):
+                for part in step.parts:
+                    spans.pop(part, None)
                 span = self._begin(step.name, trace_id, parent_id, event.at - step.duration_ns)
                 self._end(span, event.at, {**facts, "cached": int(event.found)})
             case build.BuildFinished() | build.BuildFailed() | build.BuildCancelled():
                 failed = not isinstance(event, build.BuildFinished)
-                self._end(self._builds.pop(recorded.key)[""], event.at, facts, failed=failed)
+                del self._builds[recorded.key]
+                for span in spans.values() if failed else (spans[""],):  # with the steps that were interrupted
+                    self._end(span, event.at, facts, failed=failed)
 
     def pass_on(self, request: bytes) -> None:
         """Take an encoded export request of a client. It is not read, and is sent apart from other spans."""

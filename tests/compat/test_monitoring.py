@@ -16,6 +16,7 @@ from engine.errors import PortError
 from engine.http2 import grpc
 from engine.http2.connection import Connection
 from engine.monitoring import otlp
+from tests.support.buildx import install_buildx
 from tests.support.engine import ROOT, Engine
 from tests.support.plugins import Stub, connected, exchange, socket_beside
 
@@ -103,6 +104,13 @@ def test_a_build_has_a_span_for_each_step(engine: Engine) -> None:
     assert (done.status, failed.status, build.status) == (None, otlp.FAILED, otlp.FAILED)
 
 
+def test_the_spans_of_buildx_are_passed_on_in_the_trace_of_its_build(engine: Engine) -> None:
+    install_buildx(engine)
+    engine.cli("buildx", "build", "-", data="FROM busybox\nRUN echo joined\n")
+    step = engine.wait_for(lambda: [each for each in spans() if "echo joined" in each.name])[0]
+    engine.wait_for(lambda: [each for each in spans() if each.trace_id == step.trace_id and "moby." in each.name])
+
+
 async def test_spans_can_be_sent_by_grpc() -> None:
     taken = []
 
@@ -111,7 +119,7 @@ async def test_spans_can_be_sent_by_grpc() -> None:
         return b""
 
     async def serve(stream: trio.SocketStream) -> None:
-        await Connection(stream, grpc.server({} if taken else {otlp.EXPORT: export}, pytest.fail)).run()
+        await Connection(stream, grpc.server({} if taken else {otlp.EXPORT_SPANS: export}, pytest.fail)).run()
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     variables = {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc", "OTEL_EXPORTER_OTLP_TRACES_HEADERS": "Key=a%20b"}

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from engine.aggregates.values.log_subject import LogSubject
 from engine.drivers.linux.logs.shipper import session
-from engine.drivers.linux.logs.shipper.service import ServiceError
+from engine.drivers.linux.logs.shipper.destination import DestinationError
 from engine.drivers.linux.logs.shipper.splunk import Splunk
 from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
 from engine.drivers.linux.runtime.supervisor.logs.shipped import entries
@@ -28,11 +28,11 @@ class Collector(Splunk):
     def __init__(self, status: int = 200) -> None:
         options = {"splunk-url": "http://a", "splunk-token": "a", "splunk-format": "json"}
         super().__init__(LogSubject(config=options, container_id="c", name="web"))
-        self.status, self.batch_events, self.lines = status, 1, []
+        self.status, self.batch_records, self.lines = status, 1, []
 
     def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
         if self.status != 200:
-            raise ServiceError("no", self.status)
+            raise DestinationError("no", self.status)
         self.lines.append(json.loads(body)["event"]["line"])
 
 

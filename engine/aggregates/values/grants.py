@@ -1,4 +1,4 @@
-"""What a network plugin or an IPAM plugin keeps for the engine until the engine returns it."""
+"""What a network plugin or an IPAM plugin keeps for the engine until the engine releases it."""
 
 from __future__ import annotations
 

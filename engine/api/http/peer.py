@@ -12,6 +12,7 @@ import struct
 from collections.abc import Iterable
 from typing import Any
 
+from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
 from engine.printable import printable
 
@@ -103,7 +104,6 @@ def user_name(uid: int) -> str:
 def correlation_of(headers: Iterable[tuple[bytes, bytes]]) -> str:
     """Return the trace id of a W3C `traceparent`, an `X-Request-Id`, or 16 random bytes in hex."""
     named = {name.lower(): value for name, value in headers if name.lower() in (b"traceparent", b"x-request-id")}
-    trace = named.get(b"traceparent", b"").decode("latin-1").split("-")
-    if len(trace) >= 4 and len(trace[1]) == 32 and trace[1].strip("0"):
-        return trace[1]
+    if trace := traceparent(named.get(b"traceparent", b"").decode("latin-1")):
+        return trace["trace"]
     return named.get(b"x-request-id", b"").decode("latin-1")[:128] or secrets.token_hex(16)

@@ -27,7 +27,7 @@ from engine.errors import Fault, PortError
 
 _LABEL = "com.docker.network."
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": socket.IPPROTO_SCTP}
-_RETURNS = {
+_RELEASES = {
     GrantKind.POOL: "IpamDriver.ReleasePool",
     GrantKind.ADDRESS: "IpamDriver.ReleaseAddress",
     GrantKind.NETWORK: "NetworkDriver.DeleteNetwork",
@@ -205,7 +205,7 @@ class RemoteNetworks:
         with _optional():
             await self._call(driver, "NetworkDriver.ProgramExternalConnectivity", request, Answer)
 
-    async def give_back(self, network_id: str, grant: Grant, pool_id: str) -> None:
+    async def release(self, network_id: str, grant: Grant, pool_id: str) -> None:
         if grant.subnet:
             kind, request = IPAM, {"PoolID": pool_id, "Address": grant.address}
         else:
@@ -216,7 +216,7 @@ class RemoteNetworks:
             raise PortError(error.operation, error.message, retriable=True) from error
         with _optional():
             given = {name: value for name, value in request.items() if value}
-            await self._call(grant.plugin, _RETURNS[grant.kind], given, _IpamAnswer)
+            await self._call(grant.plugin, _RELEASES[grant.kind], given, _IpamAnswer)
 
 
 @contextlib.contextmanager

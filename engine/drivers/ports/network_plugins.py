@@ -78,6 +78,6 @@ class NetworkPlugins(Protocol):
         """Have the ports published, for the endpoint with a container's default route."""
         ...
 
-    async def give_back(self, network_id: str, grant: Grant, pool_id: str) -> None:
+    async def release(self, network_id: str, grant: Grant, pool_id: str) -> None:
         """Undo the call that made a grant. Does not wait for a plugin to appear."""
         ...

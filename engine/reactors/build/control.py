@@ -8,7 +8,6 @@ moby/buildkit control/control.go.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from contextlib import aclosing
 from functools import partial
@@ -17,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Rejected
+from engine.aggregates.values.traceparent import EXPORT_SPANS, traceparent
 from engine.build import messages as m
 from engine.build.dockerfile.interface import DOCKERFILE
 from engine.build.wire import decode, encode
@@ -74,7 +74,7 @@ class Control:
             f"{SERVICE}/Ping": self._ping,
             f"{CONTENT}/Info": self._builds.history.describe_blob,
             f"{CONTENT}/Read": self._builds.history.read_blob,
-            "/opentelemetry.proto.collector.trace.v1.TraceService/Export": self._take_spans,
+            EXPORT_SPANS: self._take_spans,
         }
         return grpc.server(methods, status_of)
 
@@ -136,8 +136,8 @@ class Control:
         because the client closes the session when it has the answer. A failed build answers at once, any other after
         LINGER_S at the latest."""
         request = await read_request(call, m.SolveRequest)
-        if trace := re.match("[0-9a-f]{2}-([0-9a-f]{32})-", call.metadata.get("traceparent", "")):
-            cause = replace(cause, correlation=trace[1])
+        if trace := traceparent(call.metadata.get("traceparent", "")):
+            cause = replace(cause, correlation=trace["trace"])
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
         progress = self._progress[request.ref] = Progress()

@@ -1,4 +1,5 @@
-"""Tells a log plugin when a run of a container begins and ends (PLG-09). The copier writes the output to its pipe."""
+"""Tells a log plugin when a run of a container begins and ends, and reads logs from it (PLG-09). The copier writes the
+output to its pipe."""
 
 from __future__ import annotations
 

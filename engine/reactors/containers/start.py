@@ -287,7 +287,7 @@ class Starts:
         await self._network.disconnect(state.container_id, self._planned(state), sandbox_gone=True)
 
     def _with_networks(self, state: ContainerState) -> ContainerState:
-        """Return the state with its present networks: `_attach` may have added one."""
+        """A start works with the state of its intent. Only the networks may grow meanwhile, by `_attach`."""
         return replace(state, networks=self._context.container(state.container_id).networks)
 
     def _planned(self, state: ContainerState) -> tuple[Join, ...]:
@@ -296,7 +296,7 @@ class Starts:
     def _held(self, state: ContainerState) -> tuple[tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
         """Return what the intent's transaction allocated, in the order of the container's networks."""
         found: list[Endpoint] = []
-        for attachment in self._context.container(state.container_id).networks:
+        for attachment in self._with_networks(state).networks:
             network = self._context.views.networks.lookup(attachment.network_id or attachment.name)
             endpoint = network.endpoints.get(state.container_id) if network is not None else None
             if endpoint is not None:

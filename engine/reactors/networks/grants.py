@@ -1,7 +1,11 @@
-"""Keeps the ledger of grants (aggregates/grants.py) true: records what plugins give, and returns what is due.
+"""Keeps the ledger of grants (aggregates/grants.py) true: records what plugins give, and releases what is due.
 
 A grant is due when the log no longer has its endpoint or its network. So no exit, removal or recovery needs to reach a
-plugin: it changes the log, and the return follows when the plugin listens.
+plugin: it changes the log, and the release follows when the plugin listens. An IPAM plugin that keeps no state
+hears its grants again after a start of the engine.
+
+The port calls an error `retriable` only if the request has not reached the plugin. Then nothing was granted or
+released.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import logging
 from collections.abc import AsyncIterator
 
 from engine.aggregates.catalog import GRANTS
-from engine.aggregates.grants import GrantsState, RecordGrant, ReportGrantReturned
+from engine.aggregates.grants import GrantsState, RecordGrant, ReportGrantReleased
 from engine.aggregates.network import NetworkState, NetworkStatus
 from engine.aggregates.values.grants import Grant, GrantKind
 from engine.aggregates.values.subnet import Pool
@@ -23,7 +27,7 @@ from engine.reactors.tasks import Turns
 
 logger = logging.getLogger("ishmael.plugins")
 NAME = "network plugins"
-RETURN_ATTEMPTS = 3
+RELEASE_ATTEMPTS = 3
 """For a plugin that takes the request and gives no valid answer. It may fail on this very request every time."""
 
 
@@ -39,7 +43,7 @@ class Grants:
         return self._context.application.state(GRANTS, network_id)
 
     def turn(self, network_id: str, endpoint_id: str = "") -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the lock under which the grants of a network itself, or of an endpoint, are taken and returned."""
+        """Return the lock under which the grants of a network itself, or of an endpoint, are taken and released."""
         return self._turns.turn((network_id, endpoint_id))
 
     # -- taking --------------------------------------------------------------------------------------------------------
@@ -57,17 +61,17 @@ class Grants:
             yield
         except PortError as error:
             if isinstance(error, PluginRefused) or error.retriable:
-                await self._returned(network_id, grant, error.message)
+                await self._report_released(network_id, grant, error.message)
             raise
 
-    # -- returning -----------------------------------------------------------------------------------------------------
+    # -- releasing -----------------------------------------------------------------------------------------------------
 
-    async def return_due(self, network_id: str) -> None:
-        """Return what is due of a network: of its endpoints first."""
-        for owner in sorted(self._ended(network_id), reverse=True):
+    async def release_due(self, network_id: str) -> None:
+        """Release what is due of a network: of its endpoints first."""
+        for owner in sorted(self._ended(network_id), key=lambda endpoint_id: not endpoint_id):
             async with self.turn(network_id, owner):
                 if owner in self._ended(network_id):  # A node may have made its copy of a cluster's network again.
-                    await self.give_back(network_id, self.held_by(network_id, owner))
+                    await self.release(network_id, self.held_by(network_id, owner))
 
     def _ended(self, network_id: str) -> set[str]:
         """Return the owners of grants that the log no longer has: ids of endpoints, and "" for the network."""
@@ -80,19 +84,19 @@ class Grants:
     def held_by(self, network_id: str, endpoint_id: str) -> list[Grant]:
         return [each for each in self.of(network_id).held if each.endpoint_id == endpoint_id]
 
-    async def give_back(self, network_id: str, grants: list[Grant]) -> None:
-        """Return grants, newest first. The caller has their turn."""
+    async def release(self, network_id: str, grants: list[Grant]) -> None:
+        """Release grants, newest first. The caller has their turn."""
         for grant in reversed(grants):
-            error = await self._ask_to_take_back(network_id, grant)
+            error = await self._call_release(network_id, grant)
             if error:
                 logger.warning("plugin %s has not confirmed the end of a %s: %s", grant.plugin, grant.kind.value, error)
-            await self._returned(network_id, grant, error)
+            await self._report_released(network_id, grant, error)
 
-    async def _ask_to_take_back(self, network_id: str, grant: Grant) -> str:
+    async def _call_release(self, network_id: str, grant: Grant) -> str:
         """Return the plugin's error. A refusal is final, because it may mean that the plugin never had the grant."""
-        for _ in range(RETURN_ATTEMPTS):
+        for _ in range(RELEASE_ATTEMPTS):
             try:
-                await self._plugins.give_back(network_id, grant, self.of(network_id).pool_ids.get(grant.subnet, ""))
+                await self._plugins.release(network_id, grant, self.of(network_id).pool_ids.get(grant.subnet, ""))
             except PluginRefused as refusal:
                 return refusal.message
             except PortError as error:
@@ -103,8 +107,8 @@ class Grants:
                 return ""
         return words
 
-    async def _returned(self, network_id: str, grant: Grant, error: str) -> None:
-        report = ReportGrantReturned(network_id=network_id, grant=grant, error=error)
+    async def _report_released(self, network_id: str, grant: Grant, error: str) -> None:
+        report = ReportGrantReleased(network_id=network_id, grant=grant, error=error)
         await self._context.report_with_retry(NAME, _correlation(network_id, grant), report)
 
     # -- IPAM plugins without a memory ---------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
 
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import NETWORK
@@ -41,7 +42,7 @@ from engine.planning.transactions import add_gateway
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network_joins import joins, spec_of
 from engine.reactors.networks.grants import NAME, Grants
-from engine.reactors.services.local_networks import LocalNetworks
+from engine.reactors.networks.local_networks import LocalNetworks
 from engine.reactors.tasks import log_failure
 
 POOL_ATTEMPTS = 64
@@ -54,6 +55,7 @@ class PluggedNetworks:
     def __init__(self, context: ReactorContext) -> None:
         self._context, self._plugins = context, context.ports.network_plugins()
         self.grants = Grants(context)
+        self._making_gateway = trio.Lock()
 
     def _network(self, network_id: str) -> NetworkState:
         return self._context.application.state(NETWORK, network_id)
@@ -65,7 +67,7 @@ class PluggedNetworks:
             async with self.grants.turn(endpoint.network_id, endpoint.endpoint_id):
                 yield
         finally:
-            await log_failure(partial(self.grants.return_due, endpoint.network_id), "cannot reach a network's plugin")
+            await log_failure(partial(self.grants.release_due, endpoint.network_id), "cannot reach a network's plugin")
 
     async def catch_up(self, network_id: str) -> None:
         """Bring the plugins of a network, which may be removed, in line with the log."""
@@ -75,7 +77,7 @@ class PluggedNetworks:
                 await self.grants.ipam(network.settings.ipam_plugin)
             except PortError as error:
                 raise PortError(error.operation, error.message, retriable=True) from error
-        await self.grants.return_due(network_id)
+        await self.grants.release_due(network_id)
 
     # -- networks ------------------------------------------------------------------------------------------------------
 
@@ -87,7 +89,7 @@ class PluggedNetworks:
         ipam = await grants.ipam(settings.ipam_plugin) if settings.ipam_plugin else None
         async with grants.turn(key):
             # Pools that the log has are kept: a bridge may have their addresses already.
-            await grants.give_back(key, [it for it in grants.held_by(key, "") if not (it.subnet and network.assigned)])
+            await grants.release(key, [it for it in grants.held_by(key, "") if not (it.subnet and network.assigned)])
             if ipam is not None and not network.assigned:
                 pools = await self._pools(ipam, network)
                 await self._context.report(NAME, correlation, AssignPools(network_id=key, pools=pools))
@@ -122,7 +124,7 @@ class PluggedNetworks:
             pool_id, pool = await self._plugins.request_pool(ipam, wanted, settings.ipam_options or {}, six=six)
             grant = Grant(plugin=ipam.name, kind=GrantKind.POOL, subnet=pool.subnet)
             if grant in self.grants.of(key).held:
-                await self._plugins.give_back(key, grant, pool_id)
+                await self._plugins.release(key, grant, pool_id)
                 break
             await self.grants.record(key, grant, pool_id)
             taken = taken_subnets(each for each in self._context.views.networks if each.network_id != key)
@@ -130,7 +132,7 @@ class PluggedNetworks:
             if is_final or not any(overlap(pool.subnet, other) for other in (*taken, *routes)):
                 if settings.driver_record.publishes_ports:  # The host routes to it.
                     claim_subnet(pool.subnet, taken)
-                await self.grants.give_back(key, unfit)
+                await self.grants.release(key, unfit)
                 return pool
             unfit.append(grant)
         raise Rejected(
@@ -164,7 +166,7 @@ class PluggedNetworks:
                 sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
                 left = joins((endpoint,), (), (), self._context.views.networks)
                 await sandboxes.leave(state.container_id, left, sandbox_gone=False)
-                await self.grants.give_back(key, interrupted)
+                await self.grants.release(key, interrupted)
             if settings.driver_record.is_plugin:
                 endpoint = replace(endpoint, mac_address=config.mac_address and parse_mac_address(config.mac_address))
             if settings.ipam_driver != DEFAULT_IPAM:
@@ -207,7 +209,7 @@ class PluggedNetworks:
     async def add_gateway(self, state: ContainerState, correlation: str) -> None:
         """Put a starting container on the gateway network, which is created if need be."""
         context = self._context
-        async with self.grants.turn(GATEWAY_NETWORK):
+        async with self._making_gateway:
             await LocalNetworks(context).ensure_gateway(of_swarm=False)
         network, endpoint_id = context.views.networks.find(GATEWAY_NETWORK), EndpointID(context.entropy.hex_id())
         commands = add_gateway(state, network, endpoint_id, context.entropy.token(6), context.host_profile.ephemeral)

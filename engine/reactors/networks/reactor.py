@@ -66,7 +66,7 @@ class NetworkReactor:
                 works.begin(("remove", state.network_id), partial(self._remove, state, correlation), wanted)
 
     def catch_up(self, works: KeyedTasks, network_id: str) -> None:
-        """Begin to return what plugins keep for nothing, and try until they listen."""
+        """Begin to release what plugins keep for nothing, and try until they listen."""
         works.begin(("plugins", network_id), partial(self._plugged().catch_up, network_id), lambda: True)
 
     async def _restore(self, state: NetworkState) -> None:

@@ -25,7 +25,7 @@ from engine.planning.services.items import Assigned, NetworkItem, PortsItem, Rou
 from engine.planning.services.node_network import OverlayPlan, plan_data_path, plan_overlays
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network import ContainerNetwork
-from engine.reactors.services.local_networks import LocalNetworks
+from engine.reactors.networks.local_networks import LocalNetworks
 from engine.reactors.services.waiting import Notifier
 
 ROUTES = "routes"

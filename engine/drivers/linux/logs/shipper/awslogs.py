@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import os
 from collections.abc import Sequence
 
@@ -17,9 +16,9 @@ from botocore.utils import InstanceMetadataRegionFetcher
 
 from engine.aggregates.values.log_services import flag, multiline_pattern
 from engine.aggregates.values.log_subject import LogSubject, tag
-from engine.drivers.linux.logs.shipper.service import REQUEST_S, Event, Service, ServiceError
+from engine.drivers.linux.logs.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
 
-_EVENTS_MAX, _DAY_NS = 10_000, 86_400 * 10**9
+_EVENTS_MAX, _LINGER_S_MAX = 10_000, 86_400
 _CONFIG = Config(
     connect_timeout=REQUEST_S, read_timeout=REQUEST_S, retries={"mode": "standard"}, parameter_validation=False
 )
@@ -27,21 +26,21 @@ _loader = functools.cache(create_loader)
 """The descriptions of Amazon's services take 10 MB, so all containers share them."""
 
 
-class CloudWatch(Service):
+class CloudWatch(Destination):
     def __init__(self, subject: LogSubject) -> None:
         options = self._options = subject.config
         stream = options.get("awslogs-stream") or tag(subject, "{{.FullID}}")
         self._place = {"logGroupName": options["awslogs-group"], "logStreamName": stream}
         self._beginning = multiline_pattern(options)
-        self.linger_s = min(int(options.get("awslogs-force-flush-interval-seconds") or 5), _DAY_NS / 1e9)
-        self.batch_events = min(int(options.get("awslogs-max-buffered-events") or 4096), _EVENTS_MAX)
+        self.linger_s = min(int(options.get("awslogs-force-flush-interval-seconds") or 5), _LINGER_S_MAX)
+        self.batch_records = min(int(options.get("awslogs-max-buffered-events") or 4096), _EVENTS_MAX)
 
     def open(self) -> None:
         options, session = self._options, get_session()
         session.register_component("data_loader", _loader())
         region = options.get("awslogs-region") or os.environ.get("AWS_REGION")
         if not (region := region or InstanceMetadataRegionFetcher().retrieve_region()):
-            raise ServiceError("cannot determine region for awslogs driver")
+            raise DestinationError("cannot determine region for awslogs driver")
         if path := options.get("awslogs-credentials-endpoint"):
             provider = ContainerProvider(environ={ContainerProvider.ENV_VAR: path})
             session.register_component("credential_provider", CredentialResolver([provider]))
@@ -54,7 +53,7 @@ class CloudWatch(Service):
         try:
             self._create()
         except (ClientError, BotoCoreError) as error:
-            raise ServiceError(f"failed to create Cloudwatch log stream: {error}") from error
+            raise DestinationError(f"failed to create Cloudwatch log stream: {error}") from error
 
     def _create(self) -> None:
         if not flag(self._options, "awslogs-create-stream", default=True):
@@ -70,21 +69,21 @@ class CloudWatch(Service):
                     client.create_log_group(logGroupName=self._place["logGroupName"])
                 client.create_log_stream(**self._place)
 
-    def continues(self, event: Event, following: Event) -> bool:
-        if event.is_partial:
-            return event.stream == following.stream
+    def continues(self, record: LogRecord, following: LogRecord) -> bool:
+        if record.is_partial:
+            return record.stream == following.stream
         return self._beginning is not None and not self._beginning.search(following.text.decode())
 
-    def send(self, events: Sequence[Event]) -> None:
-        """The events of a request must be sorted by time, not empty, and within 24 hours."""
+    def send(self, records: Sequence[LogRecord]) -> None:
+        """The records of a request must be sorted by time, and not empty."""
         ending = "" if self._beginning is None else "\n"
-        ordered = sorted((event for event in events if event.text), key=lambda event: event.time_ns)
-        for _, day in itertools.groupby(ordered, lambda event: event.time_ns // _DAY_NS):
-            messages = [{"timestamp": each.time_ns // 10**6, "message": each.text.decode() + ending} for each in day]
-            try:
+        ordered = sorted((record for record in records if record.text), key=lambda record: record.time_ns)
+        messages = [{"timestamp": each.time_ns // 10**6, "message": each.text.decode() + ending} for each in ordered]
+        try:
+            if messages:
                 self._client.put_log_events(**self._place, logEvents=messages)
-            except self._client.exceptions.InvalidParameterException as error:
-                raise ServiceError(str(error), 400) from error
+        except self._client.exceptions.InvalidParameterException as error:
+            raise DestinationError(str(error), 400) from error
 
     def close(self) -> None:
         self._client.close()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
+import time
 from collections.abc import Mapping, Sequence
 
 import google.auth
@@ -16,15 +17,16 @@ from google.auth.transport.requests import AuthorizedSession
 
 from engine.aggregates.values.log_subject import LogSubject, attributes
 from engine.aggregates.values.rfc3339 import fixed_time_of
-from engine.drivers.linux.logs.shipper.service import REQUEST_S, Event, Service, ServiceError
+from engine.drivers.linux.logs.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
 
 _SCOPE = "https://www.googleapis.com/auth/logging.write"
 _METADATA = {"project": "project/project-id", "zone": "instance/zone", "name": "instance/name", "id": "instance/id"}
+_METADATA_S = 30.0
 _PING = {"textPayload": "ping", "timestamp": "1970-01-01T00:00:00Z", "insertId": "ping"}
 """Entries with the same time and id are stored once."""
 
 
-class CloudLogging(Service):
+class CloudLogging(Destination):
     def __init__(self, subject: LogSubject) -> None:
         self._options = subject.config
         self._container = _filled(
@@ -38,10 +40,10 @@ class CloudLogging(Service):
         )
 
     def open(self) -> None:
-        options, host = self._options, _metadata()
+        options, host = self._options, _metadata(time.monotonic() // _METADATA_S)
         self._project = options.get("gcp-project", host.get("project"))
         if not self._project:
-            raise ServiceError(
+            raise DestinationError(
                 "No project was specified and couldn't read project from the metadata server. Please specify a project"
             )
         named = {key: host.get(key) or options.get(f"gcp-meta-{key}", "") for key in ("zone", "name", "id")}
@@ -54,17 +56,19 @@ class CloudLogging(Service):
             self._url = f"https://logging.{credentials.universe_domain}/v2/entries:write"
             self._session = AuthorizedSession(credentials)
             self._write("ping", [_PING])
-        except (GoogleAuthError, OSError, ServiceError) as error:
-            raise ServiceError(f"unable to connect or authenticate with Google Cloud Logging: {error}") from error
+        except (GoogleAuthError, OSError, DestinationError) as error:
+            raise DestinationError(f"unable to connect or authenticate with Google Cloud Logging: {error}") from error
 
-    def send(self, events: Sequence[Event]) -> None:
+    def send(self, records: Sequence[LogRecord]) -> None:
         entries = [
             {
-                "timestamp": fixed_time_of(event.time_ns),
-                "insertId": event.ids.hex(),  # It orders lines of one moment, and makes a repetition harmless.
-                "jsonPayload": _filled(instance=self._instance, container=self._container, message=event.text.decode()),
+                "timestamp": fixed_time_of(record.time_ns),
+                "insertId": record.ids.hex(),  # It orders lines of one moment, and makes a repetition harmless.
+                "jsonPayload": _filled(
+                    instance=self._instance, container=self._container, message=record.text.decode()
+                ),
             }
-            for event in events
+            for record in records
         ]
         self._write("gcplogs-docker-driver", entries)
 
@@ -76,12 +80,13 @@ class CloudLogging(Service):
         body = {**place, "entries": entries, "partialSuccess": True}
         response = self._session.post(self._url, json=body, timeout=REQUEST_S)
         if response.status_code != 200:
-            raise ServiceError(f"{response.status_code} {response.text}", response.status_code)
+            raise DestinationError(f"{response.status_code} {response.text}", response.status_code)
 
 
-@functools.cache
-def _metadata() -> Mapping[str, str]:
-    """Return what Compute Engine says about this host; nothing on other hosts."""
+@functools.lru_cache(maxsize=1)
+def _metadata(_period: float) -> Mapping[str, str]:
+    """Return what Compute Engine says about this host; nothing on other hosts. The answer holds for one period, because
+    a failure may pass."""
     base = f"http://{os.environ.get('GCE_METADATA_HOST', '169.254.169.254')}/computeMetadata/v1/"
     try:
         with httpx.Client(base_url=base, headers={"Metadata-Flavor": "Google"}, trust_env=False) as client:

@@ -1,4 +1,5 @@
-"""The shipper's process: a thread for each container, because the clients of the services block. It ends when idle."""
+"""The shipper's process: a thread for each container, because the clients of the destinations block. It ends when
+idle."""
 
 from __future__ import annotations
 
@@ -13,13 +14,13 @@ import time
 import msgspec
 
 from engine.aggregates.values.log_subject import LogSubject
-from engine.drivers.linux.logs.shipper.service import Service
+from engine.drivers.linux.logs.shipper.destination import Destination
 from engine.drivers.linux.logs.shipper.session import Session
 from engine.drivers.linux.runtime.supervisor.kernel import close_all_but
 from engine.printable import printable
 
 IDLE_S, LOOK_AGAIN_S = 10.0, 1.0
-_SERVICES = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
+_DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
 """The class in each driver's module. A module is imported at its first use."""
 
 
@@ -42,11 +43,15 @@ def _serve(copier: socket.socket) -> None:
     with copier, copier.makefile("rb") as lines, contextlib.suppress(ConnectionError):
         try:
             driver, subject = msgspec.json.decode(lines.readline(), type=tuple[str, LogSubject])
-            service: Service = getattr(importlib.import_module(f"{__package__}.{driver}"), _SERVICES[driver])(subject)
-            service.open()
-        except Exception as error:  # Whatever a service's client raises is the reason why the container cannot start.
+            destination: Destination = getattr(
+                importlib.import_module(f"{__package__}.{driver}"), _DESTINATIONS[driver]
+            )(subject)
+            destination.open()
+        except (
+            Exception
+        ) as error:  # Whatever a destination's client raises is the reason why the container cannot start.
             copier.sendall(f"{printable(str(error) or repr(error)):.1000}\n".encode())
             return
-        with contextlib.closing(service):
+        with contextlib.closing(destination):
             copier.sendall(b"\n")
-            Session(copier, service, f"{driver} of {subject.name}").run()
+            Session(copier, destination, f"{driver} of {subject.name}").run()

@@ -16,19 +16,19 @@ import msgspec
 from engine.aggregates.values import go_values as go
 from engine.aggregates.values.log_services import flag
 from engine.aggregates.values.log_subject import LogSubject, attributes, tag
-from engine.drivers.linux.logs.shipper.service import REQUEST_S, Event, Service, ServiceError
+from engine.drivers.linux.logs.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
 
 _VARIABLE = "SPLUNK_LOGGING_DRIVER_POST_MESSAGES_"
 _ANSWER_BYTES_MAX = 1024
 _host_authorities = functools.cache(ssl.create_default_context)
 
 
-class Splunk(Service):
+class Splunk(Destination):
     def __init__(self, subject: LogSubject) -> None:
         options = self._options = subject.config
         for name in ("splunk-url", "splunk-token"):
             if name not in options:
-                raise ServiceError(f"splunk: {name} is expected")
+                raise DestinationError(f"splunk: {name} is expected")
         self._url = f"{options['splunk-url'].rstrip('/')}/services/collector/event/1.0"
         self._format = options.get("splunk-format", "inline")
         named = {name: value for name in ("source", "sourcetype", "index") if (value := options.get(f"splunk-{name}"))}
@@ -37,7 +37,7 @@ class Splunk(Service):
         self._fields = {name: value for name, value in (("tag", label), ("attrs", extra)) if value}
         self._prefix = "".join(f"{word} " for word in (label, *map("=".join, extra.items())) if word)
         self.linger_s = go.duration_ns(os.environ.get(f"{_VARIABLE}FREQUENCY") or "1s") / 1e9
-        self.batch_events = max(go.integer(os.environ.get(f"{_VARIABLE}BATCH_SIZE") or "1000"), 1)
+        self.batch_records = max(go.integer(os.environ.get(f"{_VARIABLE}BATCH_SIZE") or "1000"), 1)
 
     def open(self) -> None:
         verify: ssl.SSLContext | bool = False
@@ -48,9 +48,9 @@ class Splunk(Service):
         if flag(self._options, "splunk-verify-connection", default=True):
             self._request("OPTIONS", b"", {}, "verify connection")
 
-    def send(self, events: Sequence[Event]) -> None:
-        # The collector refuses a whole batch with an empty event in it.
-        sent = [event for event in events if self._format != "raw" or event.text.decode().strip()]
+    def send(self, records: Sequence[LogRecord]) -> None:
+        # The collector refuses a whole batch with an empty record in it.
+        sent = [record for record in records if self._format != "raw" or record.text.decode().strip()]
         body = b"".join(map(self._message, sent))
         headers = {"Authorization": f"Splunk {self._options['splunk-token']}"}
         if flag(self._options, "splunk-gzip"):
@@ -64,14 +64,14 @@ class Splunk(Service):
     def close(self) -> None:
         self._client.close()
 
-    def _message(self, event: Event) -> bytes:
-        line: str | msgspec.Raw = event.text.decode()
+    def _message(self, record: LogRecord) -> bytes:
+        line: str | msgspec.Raw = record.text.decode()
         if self._format == "json":
             with contextlib.suppress(msgspec.DecodeError, RecursionError):
-                line = msgspec.json.decode(bytes(event.text), type=msgspec.Raw)
-        fields = {"line": line, "source": event.stream, **self._fields}
-        content = self._prefix + event.text.decode() if self._format == "raw" else fields
-        return msgspec.json.encode({"event": content, "time": f"{event.time_ns / 1e9:f}", **self._envelope})
+                line = msgspec.json.decode(bytes(record.text), type=msgspec.Raw)
+        fields = {"line": line, "source": record.stream, **self._fields}
+        content = self._prefix + record.text.decode() if self._format == "raw" else fields
+        return msgspec.json.encode({"event": content, "time": f"{record.time_ns / 1e9:f}", **self._envelope})
 
     def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
         name = {"sni_hostname": self._options.get("splunk-caname")}
@@ -79,6 +79,6 @@ class Splunk(Service):
             with self._client.stream(method, self._url, content=body, headers=headers, extensions=name) as response:
                 answer = next(response.iter_raw(_ANSWER_BYTES_MAX), b"").decode(errors="replace")
         except httpx.HTTPError as error:
-            raise ServiceError(f"splunk: failed to {what} - {error}") from error
+            raise DestinationError(f"splunk: failed to {what} - {error}") from error
         if (status := response.status_code) != 200:
-            raise ServiceError(f"splunk: failed to {what} - {status} {response.reason_phrase} - {answer}", status)
+            raise DestinationError(f"splunk: failed to {what} - {status} {response.reason_phrase} - {answer}", status)

@@ -1,4 +1,4 @@
-"""What the shipper needs of a service that takes logs."""
+"""What the shipper needs of a destination that takes logs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import msgspec
 
 REQUEST_S = 10.0
-EVENT_BYTES_MAX = (256 << 10) - 26
+RECORD_BYTES_MAX = (256 << 10) - 26
 """The limit of CloudWatch Logs, which is the lowest."""
 
 
-class Event(msgspec.Struct):
+class LogRecord(msgspec.Struct):
     """A line, or several that belong together. text: valid UTF-8. is_partial: its last line has not ended. ids: of its
     entries, joined."""
 
@@ -23,33 +23,33 @@ class Event(msgspec.Struct):
     ids: bytearray
 
 
-class ServiceError(Exception):
+class DestinationError(Exception):
     """status: of HTTP, or 0."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
         self.is_final = status in (400, 413)
-        """Whether the service would refuse the same events again."""
+        """Whether the destination would refuse the same records again."""
 
 
-class Service(abc.ABC):
-    """For one container, in one thread. Methods block, and raise ServiceError or the errors of their libraries."""
+class Destination(abc.ABC):
+    """For one container, in one thread. Methods block, and raise DestinationError or the errors of their libraries."""
 
     linger_s = 1.0
-    """How long an event waits for others to be sent with."""
-    batch_events = 1000
+    """How long a record waits for others to be sent with."""
+    batch_records = 1000
 
     @abc.abstractmethod
     def open(self) -> None:
-        """Find the credentials, and check that the service takes this container's output."""
+        """Find the credentials, and check that the destination takes this container's output."""
 
     @abc.abstractmethod
-    def send(self, events: Sequence[Event]) -> None: ...
+    def send(self, records: Sequence[LogRecord]) -> None: ...
 
     @abc.abstractmethod
     def close(self) -> None:
         """Only after `open` has succeeded."""
 
-    def continues(self, event: Event, following: Event) -> bool:
-        """Whether a line belongs to the event before it."""
+    def continues(self, record: LogRecord, following: LogRecord) -> bool:
+        """Whether a line belongs to the record before it."""
         return False
