@@ -147,7 +147,8 @@ class Engine:
         from engine.monitoring.metrics import Metrics
 
         probes = self._reactors.containers.health
-        return Metrics(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery)
+        after = self._first_position if self.config.metrics_addr else self.reactor_context.application.position
+        return Metrics(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery, after)
 
     async def until_plugin_collects(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""
@@ -166,6 +167,7 @@ class Engine:
             config=self.config,
             engine_id=engine_id(self.config.data_root, self._entropy),
         )
+        self._first_position = log.position
         self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container)
 
     async def examine(self) -> tuple[Outcome, ...]:

@@ -60,12 +60,13 @@ class Metrics(Collector):
         self._failures = prometheus.Counter("builder_builds_failed", "Failed builds", ["reason"], registry=registry)
         self._messages_before = context.views.events.produced
 
-    def observe(self, app: EngineApp, nursery: trio.Nursery) -> EngineApp:
-        """Begin to count, and return the application that serves `/metrics` and `/health`."""
+    def observe(self, app: EngineApp, nursery: trio.Nursery, after: int) -> EngineApp:
+        """Begin to count, events from a position on, and return the application that serves `/metrics` and
+        `/health`."""
         app.before_request_funcs[None].append(self._time_request)  # The application may be serving already.
         self._probes.start_observers.append(self._probe_starts.observe)
         self._context.application.commits.observers.append(self._commits.observe)
-        nursery.start_soon(self._follow, self._context.application.position, name="metrics")
+        nursery.start_soon(self._follow, after, name="metrics")
         served = EngineApp()
         served.any_host_name = True
 

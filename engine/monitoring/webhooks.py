@@ -71,6 +71,8 @@ def _append(path: str, lines: bytes) -> None:
     """Open the file anew, because it may have been rotated. Blocks; raises PortError."""
     try:
         with open(os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600), "ab") as file:
+            if os.fstat(file.fileno()).st_uid != os.geteuid():
+                raise PortError("append", f"{path} belongs to another user", retriable=True)
             is_torn = os.pread(file.fileno(), 1, max(file.tell() - 1, 0)) not in (b"", b"\n")
             file.write(b"\n" + lines if is_torn else lines)
             file.flush()

@@ -58,6 +58,7 @@ def test_metrics_count_what_happened_and_the_dashboard_uses_them(engine: Engine)
         'engine_daemon_container_actions_seconds_count{action="start"} 1.0',
         'ishmael_log_events_total{name="container.started"} 1.0',
         'builder_builds_failed_total{reason="error_processing_commands_error"} 1.0',
+        'ishmael_log_events_total{name="daemon.started"} 1.0',
         "ishmael_containers_unhealthy 1.0",
     ):
         engine.wait_for(lambda: line in scraped(engine))

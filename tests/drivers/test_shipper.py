@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from engine.aggregates.values.log_subject import LogSubject
-from engine.drivers.linux.logs.shipper import session
+from engine.drivers.linux.logs.shipper import bounded_http, session
 from engine.drivers.linux.logs.shipper.destination import DestinationError
 from engine.drivers.linux.logs.shipper.splunk import Splunk
 from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
@@ -68,3 +68,21 @@ def test_the_newest_lines_outlast_a_long_outage(monkeypatch: pytest.MonkeyPatch)
         answers.peek(1)
         service.status = 200
     assert service.lines[0] > 0 and service.lines[-30:] == list(range(70, 100))
+
+
+def test_a_response_without_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    def serve(repeated: bytes) -> None:
+        with listener.accept()[0] as client, contextlib.suppress(OSError):
+            while True:
+                client.sendall(repeated)
+
+    monkeypatch.setenv("no_proxy", "*")
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(2) as threads:
+        with contextlib.closing(bounded_http.BoundedHttp()) as http:
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            threads.submit(serve, b"HTTP/1.0 200 OK\r\n\r\n" * 1000)
+            assert len(http.request("POST", url, b"", {})[1]) == bounded_http.ANSWER_BYTES_MAX
+            monkeypatch.setattr(bounded_http, "DEADLINE_S", 0.1)
+            threads.submit(serve, b"HTTP/1.1 100 Continue\r\n\r\n")
+            with pytest.raises(DestinationError):
+                http.request("POST", url, b"", {})

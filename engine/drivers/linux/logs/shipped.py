@@ -38,7 +38,9 @@ def plan(log: LogSpec) -> dict[str, Any]:
     rules = queue(log.subject.config, patience=3, acks=True)
     return {
         "driver": "shipped",
-        "server": server(LogServer(network="shipper", host=name)) | shipper,
+        "server": server(LogServer(network="shipper", host=name))
+        | shipper
+        | {"name": f"{log.driver} of {log.subject.name}"},
         "queue": rules if rules["lossy"] else {**rules, "limit": WINDOW_BYTES},
         "awaited": not (rules["lossy"] and log.driver == log_options.AWSLOGS.name),
     }

@@ -6,7 +6,9 @@ import contextlib
 import functools
 import os
 from collections.abc import Sequence
+from types import SimpleNamespace
 
+from botocore.awsrequest import AWSPreparedRequest, AWSResponse
 from botocore.config import Config
 from botocore.credentials import ContainerProvider, CredentialResolver
 from botocore.exceptions import BotoCoreError, ClientError
@@ -16,12 +18,11 @@ from botocore.utils import InstanceMetadataRegionFetcher
 
 from engine.aggregates.values.log_services import flag, multiline_pattern
 from engine.aggregates.values.log_subject import LogSubject, tag
-from engine.drivers.linux.logs.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
+from engine.drivers.linux.logs.shipper.bounded_http import BoundedHttp
+from engine.drivers.linux.logs.shipper.destination import Destination, DestinationError, LogRecord
 
 _EVENTS_MAX, _LINGER_S_MAX = 10_000, 86_400
-_CONFIG = Config(
-    connect_timeout=REQUEST_S, read_timeout=REQUEST_S, retries={"mode": "standard"}, parameter_validation=False
-)
+_CONFIG = Config(retries={"mode": "standard"}, parameter_validation=False)
 _loader = functools.cache(create_loader)
 """The descriptions of Amazon's services take 10 MB, so all containers share them."""
 
@@ -34,9 +35,11 @@ class CloudWatch(Destination):
         self._beginning = multiline_pattern(options)
         self.linger_s = min(int(options.get("awslogs-force-flush-interval-seconds") or 5), _LINGER_S_MAX)
         self.batch_records = min(int(options.get("awslogs-max-buffered-events") or 4096), _EVENTS_MAX)
+        self._session = get_session()
+        self._http = BoundedHttp(self._session.get_config_variable("ca_bundle"))
 
     def open(self) -> None:
-        options, session = self._options, get_session()
+        options, session = self._options, self._session
         session.register_component("data_loader", _loader())
         region = options.get("awslogs-region") or os.environ.get("AWS_REGION")
         if not (region := region or InstanceMetadataRegionFetcher().retrieve_region()):
@@ -46,14 +49,20 @@ class CloudWatch(Destination):
             session.register_component("credential_provider", CredentialResolver([provider]))
         endpoint = options.get("awslogs-endpoint") or None
         self._client = session.create_client("logs", region, endpoint_url=endpoint, config=_CONFIG)
+        self._client.meta.events.register("before-send", self._exchange)
         if kind := options.get("awslogs-format"):
             self._client.meta.events.register(
                 "before-sign", lambda request, **_: request.headers.add_header("x-amzn-logs-format", kind)
             )
         try:
             self._create()
-        except (ClientError, BotoCoreError) as error:
+        except (ClientError, BotoCoreError, DestinationError) as error:
             raise DestinationError(f"failed to create Cloudwatch log stream: {error}") from error
+
+    def _exchange(self, request: AWSPreparedRequest, **_: object) -> AWSResponse:
+        """Take the place of botocore's transport, which reads responses of any length."""
+        response, body = self._http.request(request.method, request.url, request.body, dict(request.headers))
+        return AWSResponse(request.url, response.status_code, response.headers, SimpleNamespace(stream=lambda: [body]))
 
     def _create(self) -> None:
         if not flag(self._options, "awslogs-create-stream", default=True):
@@ -86,4 +95,4 @@ class CloudWatch(Destination):
             raise DestinationError(str(error), 400) from error
 
     def close(self) -> None:
-        self._client.close()
+        self._http.close()

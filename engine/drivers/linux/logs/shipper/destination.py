@@ -48,7 +48,7 @@ class Destination(abc.ABC):
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Only after `open` has succeeded."""
+        """Also after `open` has failed."""
 
     def continues(self, record: LogRecord, following: LogRecord) -> bool:
         """Whether a line belongs to the record before it."""

@@ -5,6 +5,7 @@ Source: moby daemon/logger/gcplogs.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import time
@@ -29,6 +30,7 @@ _PING = {"textPayload": "ping", "timestamp": "1970-01-01T00:00:00Z", "insertId":
 class CloudLogging(Destination):
     def __init__(self, subject: LogSubject) -> None:
         self._options = subject.config
+        self._opened = contextlib.ExitStack()
         self._container = _filled(
             name=f"/{subject.name}",
             id=subject.container_id,
@@ -54,7 +56,7 @@ class CloudLogging(Destination):
         try:
             credentials, _ = google.auth.default(scopes=[_SCOPE])
             self._url = f"https://logging.{credentials.universe_domain}/v2/entries:write"
-            self._session = AuthorizedSession(credentials)
+            self._session = self._opened.enter_context(AuthorizedSession(credentials))
             self._write("ping", [_PING])
         except (GoogleAuthError, OSError, DestinationError) as error:
             raise DestinationError(f"unable to connect or authenticate with Google Cloud Logging: {error}") from error
@@ -73,7 +75,7 @@ class CloudLogging(Destination):
         self._write("gcplogs-docker-driver", entries)
 
     def close(self) -> None:
-        self._session.close()
+        self._opened.close()
 
     def _write(self, log: str, entries: Sequence[object]) -> None:
         place = {"logName": f"projects/{self._project}/logs/{log}", "resource": self._resource}

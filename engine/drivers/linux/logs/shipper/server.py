@@ -20,6 +20,7 @@ from engine.drivers.linux.runtime.supervisor.kernel import close_all_but
 from engine.printable import printable
 
 IDLE_S, LOOK_AGAIN_S = 10.0, 1.0
+LOG_BYTES_MAX = 10 << 20
 _DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
 """The class in each driver's module. A module is imported at its first use."""
 
@@ -27,6 +28,7 @@ _DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "
 def main(path: str) -> None:
     """Serve the listening socket that is stdin. path: its name."""
     close_all_but({0, 1, 2})
+    os.fchmod(2, 0o600)
     os.chdir("/")
     logging.basicConfig(format="%(asctime)s %(message)s")
     listener, busy_at = socket.socket(fileno=0), time.monotonic()
@@ -35,23 +37,25 @@ def main(path: str) -> None:
         while time.monotonic() < busy_at + IDLE_S and os.path.exists(path):
             with contextlib.suppress(TimeoutError):
                 threading.Thread(target=_serve, args=(listener.accept()[0],)).start()
+            if os.fstat(2).st_size > LOG_BYTES_MAX:
+                os.ftruncate(2, 0)
             if threading.active_count() > 1:
                 busy_at = time.monotonic()
 
 
 def _serve(copier: socket.socket) -> None:
-    with copier, copier.makefile("rb") as lines, contextlib.suppress(ConnectionError):
+    with copier, copier.makefile("rb") as lines, contextlib.suppress(ConnectionError), contextlib.ExitStack() as stack:
         try:
             driver, subject = msgspec.json.decode(lines.readline(), type=tuple[str, LogSubject])
             destination: Destination = getattr(
                 importlib.import_module(f"{__package__}.{driver}"), _DESTINATIONS[driver]
             )(subject)
+            stack.callback(destination.close)
             destination.open()
         except (
             Exception
         ) as error:  # Whatever a destination's client raises is the reason why the container cannot start.
             copier.sendall(f"{printable(str(error) or repr(error)):.1000}\n".encode())
             return
-        with contextlib.closing(destination):
-            copier.sendall(b"\n")
-            Session(copier, destination, f"{driver} of {subject.name}").run()
+        copier.sendall(b"\n")
+        Session(copier, destination, f"{driver} of {subject.name}").run()

@@ -16,6 +16,7 @@ from collections import deque
 from engine.drivers.linux.logs.shipper.destination import RECORD_BYTES_MAX, Destination, DestinationError, LogRecord
 from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
 from engine.drivers.linux.runtime.supervisor.logs.shipper_link import HEAD, LAST, PARTIAL, STDERR
+from engine.printable import printable
 
 logger = logging.getLogger("ishmael.shipper")
 BATCH_BYTES = 256 << 10
@@ -116,7 +117,7 @@ class Session:
             self._destination.send(batch)
         except Exception as error:  # The clients of the destinations have no common class of errors.
             if not self._failures and not self._lost:
-                logger.warning("%s: %.1024r", self._name, error)
+                logger.warning("%s: %.1024s", self._name, printable(str(error) or repr(error)))
             if not (isinstance(error, DestinationError) and error.is_final):
                 self._due_at = time.monotonic() + min(WAIT_S_MIN * 2 ** min(self._failures, 16), WAIT_S_MAX)
                 self._failures += 1
@@ -125,6 +126,8 @@ class Session:
         else:
             self._acknowledge(len(batch))
             self._report_loss()
+            if self._failures:
+                logger.warning("%s: entries are delivered again", self._name)
         self._failures = 0
         if self._records and not self._end_marker:
             age_s = max(time.time() - self._records[0].time_ns / 1e9, 0.0)

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import gzip
 import os
-import ssl
 import uuid
 from collections.abc import Sequence
 
-import httpx
 import msgspec
 
 from engine.aggregates.values import go_values as go
 from engine.aggregates.values.log_services import flag
 from engine.aggregates.values.log_subject import LogSubject, attributes, tag
-from engine.drivers.linux.logs.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
+from engine.drivers.linux.logs.shipper.bounded_http import BoundedHttp
+from engine.drivers.linux.logs.shipper.destination import Destination, DestinationError, LogRecord
 
 _VARIABLE = "SPLUNK_LOGGING_DRIVER_POST_MESSAGES_"
-_ANSWER_BYTES_MAX = 1024
-_host_authorities = functools.cache(ssl.create_default_context)
 
 
 class Splunk(Destination):
@@ -38,13 +34,10 @@ class Splunk(Destination):
         self._prefix = "".join(f"{word} " for word in (label, *map("=".join, extra.items())) if word)
         self.linger_s = go.duration_ns(os.environ.get(f"{_VARIABLE}FREQUENCY") or "1s") / 1e9
         self.batch_records = max(go.integer(os.environ.get(f"{_VARIABLE}BATCH_SIZE") or "1000"), 1)
+        verifies = not flag(options, "splunk-insecureskipverify")
+        self._http = BoundedHttp(options.get("splunk-capath"), options.get("splunk-caname"), verifies=verifies)
 
     def open(self) -> None:
-        verify: ssl.SSLContext | bool = False
-        if not flag(self._options, "splunk-insecureskipverify"):
-            authority = self._options.get("splunk-capath")
-            verify = ssl.create_default_context(cafile=authority) if authority else _host_authorities()
-        self._client = httpx.Client(verify=verify, timeout=REQUEST_S, headers={"Accept-Encoding": "identity"})
         if flag(self._options, "splunk-verify-connection", default=True):
             self._request("OPTIONS", b"", {}, "verify connection")
 
@@ -62,7 +55,7 @@ class Splunk(Destination):
             self._request("POST", body, headers, "send event")
 
     def close(self) -> None:
-        self._client.close()
+        self._http.close()
 
     def _message(self, record: LogRecord) -> bytes:
         line: str | msgspec.Raw = record.text.decode()
@@ -74,11 +67,7 @@ class Splunk(Destination):
         return msgspec.json.encode({"event": content, "time": f"{record.time_ns / 1e9:f}", **self._envelope})
 
     def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
-        name = {"sni_hostname": self._options.get("splunk-caname")}
-        try:
-            with self._client.stream(method, self._url, content=body, headers=headers, extensions=name) as response:
-                answer = next(response.iter_raw(_ANSWER_BYTES_MAX), b"").decode(errors="replace")
-        except httpx.HTTPError as error:
-            raise DestinationError(f"splunk: failed to {what} - {error}") from error
+        response, content = self._http.request(method, self._url, body, headers)
         if (status := response.status_code) != 200:
+            answer = content.decode(errors="replace").replace(self._options["splunk-token"], "xxxxx")
             raise DestinationError(f"splunk: failed to {what} - {status} {response.reason_phrase} - {answer}", status)

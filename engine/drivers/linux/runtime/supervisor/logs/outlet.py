@@ -63,7 +63,7 @@ class Outlet:
         self._going: list[bytes] = []
         self._rest = memoryview(b"")
         self._unacked: collections.deque[bytes] = collections.deque()
-        self._heard = b""
+        self._heard = self._marker = b""
         self._size = self._failures = 0
         self._dialled_at = float("-inf")
         self._done: Callable[[], None] | None = None
@@ -125,8 +125,11 @@ class Outlet:
         self._rules = {**self._rules, "lossy": True}
         self._settle()
 
-    def leave(self, done: Callable[[], None]) -> None:
-        """No more entries come: call `done` when everything is sent, or after LEAVE_S."""
+    def leave(self, done: Callable[[], None], marker: bytes = b"") -> None:
+        """No more entries come: call `done` when everything is sent, or after LEAVE_S. marker: tells the server so."""
+        if marker:
+            self._marker = marker
+            self.give([marker])
         self._done = done
         self._loop.after(LEAVE_S, (self, "leave"), self._end)
         self._flush()
@@ -136,7 +139,7 @@ class Outlet:
         if done is None:
             return
         self._ended = True
-        self.lost += len(self._queue) + len(self._going) + len(self._unacked)
+        self.lost += sum(each is not self._marker for each in (*self._queue, *self._going, *self._unacked))
         if self.lost:
             self._tell(f"{self.lost} entries were lost")
         for what in ("leave", "dial", "stall"):
@@ -385,7 +388,8 @@ class Outlet:
         """Write to the supervisor's own log."""
         server = self._server
         place = server["paths"][0][1] if server["paths"] else f"{server['host']}:{server['port']}"
-        sys.stderr.write(f"log server {server['network']}://{place}: {what}\n")
+        name = server.get("name") or f"{server['network']}://{place}"
+        sys.stderr.write(f"log server {name}: {what}\n")
         sys.stderr.flush()
 
 

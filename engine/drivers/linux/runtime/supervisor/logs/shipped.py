@@ -22,8 +22,7 @@ class Shipped(Remote):
         super().__init__(entries, Outlet(spec, fd, loop, on_room))
 
     def leave(self, done: Callable[[], None]) -> None:
-        self._outlet.give([HEAD.pack(0, 0, LAST) + os.urandom(ACK_SIZE)])
-        super().leave(done)
+        self._outlet.leave(done, HEAD.pack(0, 0, LAST) + os.urandom(ACK_SIZE))
 
 
 def entries(stream: str, lines: list[Line], now_ns: int) -> list[bytes]:
