@@ -11,7 +11,6 @@ from typing import Any
 
 from engine.oci.resources import DeviceNode
 
-DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _NEEDS = {"proc": "pid", "sysfs": "network", "mqueue": "ipc", "cgroup": "cgroup"}
 Mount = dict[str, Any]
 
@@ -23,7 +22,7 @@ def adapt(spec: dict[str, Any], devices: Sequence[DeviceNode], *, cgroups: bool)
     mounts = [each for mount in spec["mounts"] for each in _replaced(mount, own, cgroups)]
     bound = {mount["destination"].rstrip("/") for mount in mounts if mount["type"] == "bind"}
     if "/dev" not in bound:
-        sources = {f"/dev/{name}": f"/dev/{name}" for name in DEVICES} | {node.path: node.source for node in devices}
+        sources = {node.path: node.source for node in devices}
         mounts += [_bind(path, source) for path, source in sources.items() if path not in bound]
     spec["mounts"], linux["devices"] = mounts, []
     del linux["resources"]["devices"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import everybody
+from tests.support.registry import tool
 from tests.support.rootless import FIRST_SUBORDINATE, USER, RootlessEngine
 
 pytestmark = pytest.mark.root
@@ -30,6 +32,9 @@ def own() -> Iterator[RootlessEngine]:
         made.add_uplink(f"{HOST}/24")
         made.in_namespace("ip", "route", "replace", "default", "via", "192.0.2.1")
         made.in_namespace("ip", "route", "add", "172.18.0.0/16", "dev", "eth0")
+        (made.home / ".config/ishmael").mkdir(parents=True)
+        runc = {"runc": {"path": str(shutil.copy(tool("runc"), made.home))}}
+        (made.home / ".config/ishmael/daemon.json").write_text(json.dumps({"runtimes": runc}))
         made.start()
         made.load_busybox()
         made.cli("network", "create", "shop")
@@ -77,8 +82,9 @@ def test_the_log_names_the_user_and_the_tools_find_it(own: RootlessEngine) -> No
     [
         "--network=host --pid=host --ipc=host --uts=host",
         "--network=container:web --pid=container:web --cgroupns=private",
+        "--runtime=runc",
         "--privileged --oom-score-adj=-500",
-        "--read-only --init -t -u 1000:1000 -v data:/data",
+        "--read-only --init -t -u 1000:1000 -v data:/data --domainname=example.org",
     ],
 )
 def test_containers_and_execs_run_with(own: RootlessEngine, options: str) -> None:
@@ -116,6 +122,7 @@ def test_what_needs_cgroups_or_root_says_so(own: RootlessEngine) -> None:
     assert "without cgroups" in own.cli("pause", "web", check=False).stderr
     assert "rootless" in own.cli("swarm", "init", check=False).stderr
     assert own.json("/containers/web/stats?stream=0&one-shot=1")["memory_stats"]["usage"] > 0
+    assert "/etc/subuid" in own.cli("run", "--rm", "-u", "70000", "busybox", "true", check=False).stderr
     own.cli("commit", "web")
 
 

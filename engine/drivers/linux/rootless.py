@@ -42,6 +42,7 @@ def enter(exec_root: str) -> None:
             "XDG_RUNTIME_DIR"
         )
     command = [sys.executable, *sys.orig_argv[1:]]
+    os.environ["XDG_RUNTIME_DIR"] = rootless.runtime_folder()
     _move_to_user_manager(command)
     try:
         if not _join_supervisor(exec_root):
@@ -64,7 +65,7 @@ def _move_to_user_manager(command: list[str]) -> None:
     cgroups that are delegated to its user."""
     program = shutil.which("systemd-run")
     if program and host.user_manager() and not host.delegated_cgroup() and _SCOPE_VARIABLE not in os.environ:
-        environment = {**os.environ, "XDG_RUNTIME_DIR": rootless.runtime_folder(), _SCOPE_VARIABLE: "1"}
+        environment = {**os.environ, _SCOPE_VARIABLE: "1"}
         os.execve(program, [program, "--user", "--scope", "--quiet", "--collect", *command], environment)  # noqa: S606
 
 

@@ -193,6 +193,7 @@ class LinuxRuntime:
     # ---- Runtime
 
     async def start(self, launch: Launch) -> int:
+        plan.check_user(launch.spec["process"], self.facts)
         if self._apparmor is not None and launch.spec["process"].get("apparmorProfile") == APPARMOR_DEFAULT:
             await self._apparmor.ensure_default()
         if launch.runtime == "native":
@@ -259,6 +260,7 @@ class LinuxRuntime:
         return pid
 
     async def execute(self, launch: ExecLaunch) -> int:
+        plan.check_user(launch.process, self.facts)
         prepared = plan.exec_plan(launch)
         try:
             pid: int = await self._connection.request("execute", plan=prepared)

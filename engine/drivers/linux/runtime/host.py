@@ -42,6 +42,8 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     machine: str = "x86_64"
     rootless: bool = False
     """Then `unified` is the cgroup that is delegated to the user, if there is one, and devices have no rules."""
+    mapped_ids: tuple[int, int] = (0, 0)
+    """The numbers of users and of groups that a rootless engine has."""
 
     @property
     def has_cgroups(self) -> bool:
@@ -86,6 +88,7 @@ def discover() -> HostFacts:
         kernel=(int(major), int("".join(c for c in minor if c.isdigit()) or 0)),
         machine=os.uname().machine,
         rootless=is_rootless,
+        mapped_ids=(_mapped("uid"), _mapped("gid")) if is_rootless else (0, 0),
     )
 
 
@@ -101,6 +104,11 @@ def delegated_cgroup() -> str:
     path = user_manager()
     with open("/proc/self/cgroup") as own:
         return path if f"0::{path.removeprefix('/sys/fs/cgroup')}/" in own.read() else ""
+
+
+def _mapped(kind: str) -> int:
+    with open(f"/proc/self/{kind}_map") as table:
+        return sum(int(line.split()[2]) for line in table)
 
 
 def _hierarchy(point: str, options: str) -> Hierarchy:

@@ -90,6 +90,8 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
     mounts = [entry if user is None else _shifted(entry, user) for entry in mounts]
     if namespaces.get("pid"):
         mounts = [_proc_of_donor(entry, namespaces["pid"], locked=user is not None) for entry in mounts]
+    if facts.rootless and not _brings_devices(mounts):
+        mounts += _bound_devices({entry["destination"] for entry in mounts})
     propagation = linux.get("rootfsPropagation") or ""
     return {
         "container_id": launch.container_id,
@@ -147,6 +149,8 @@ def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDriv
         "process": {**spec["process"], "terminal": launch.stdio.tty},
         "linux": {**linux, "cgroupsPath": text if scope_of(text) else path, "namespaces": namespaces},
     }
+    if not facts.has_cgroups:
+        del config["linux"]["cgroupsPath"]
     group = cgroup_plan.group_plan(facts, path, {})
     binary, *arguments = shlex.split(launch.runtime)
     return {
@@ -295,6 +299,24 @@ def stdio_plan(stdio: Stdio, log: LogSpec, logs: LogDrivers) -> StdioPlan:
 
 def devices(linux: Mapping[str, Any]) -> list[tuple[str, int, int, int, int, int]]:
     return [*DEFAULT_DEVICES, *(_device(d) for d in linux.get("devices") or ())]
+
+
+def _bound_devices(taken: set[str]) -> list[MountPlan]:
+    """A user namespace cannot create the usual device nodes."""
+    paths = (path for path, *_ in DEFAULT_DEVICES if path not in taken)
+    return [mount_entry({"destination": path, "source": path, "options": ["bind"]}) for path in paths]
+
+
+def check_user(process: Mapping[str, Any], facts: HostFacts) -> None:
+    """Raises PortError for ids that the namespace of a rootless engine lacks."""
+    user, (uids, gids) = process.get("user") or {}, facts.mapped_ids
+    if facts.rootless and (
+        user.get("uid", 0) >= uids or max((user.get("gid", 0), *user.get("additionalGids", ()))) >= gids
+    ):
+        words = (
+            f"unable to setup user: /etc/subuid and /etc/subgid give this engine the ids up to {uids - 1}:{gids - 1}"
+        )
+        raise PortError("start", words, fault=Fault.INVALID, exit_code=128)
 
 
 def _brings_devices(mounts: Iterable[MountPlan]) -> bool:

@@ -105,7 +105,13 @@ class Unpacker:
         try:
             for entry in reader:
                 self.entries += 1
-                self._apply_one(entry, reader)
+                try:
+                    self._apply_one(entry, reader)
+                except OSError as error:
+                    if not UNPRIVILEGED or error.errno != errno.EINVAL:
+                        raise
+                    remedy = f"check that /etc/subuid and /etc/subgid have enough ids for {entry.uid}:{entry.gid}"
+                    raise UnpackError(f"{_text(entry.name)}: invalid argument: {remedy}") from error
             for path, mtime_ns in self._directory_times.items():
                 self._set_directory_time(path, int(mtime_ns))
         finally:

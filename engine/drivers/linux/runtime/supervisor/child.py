@@ -219,7 +219,10 @@ def build(plan: ContainerPlan, settings: Settings, pid: int, target: int, owner:
 
 def _write_sysctls(plan: ContainerPlan) -> None:
     for path, value in plan["sysctls"]:
-        _write(path, value.encode(), magic=k.PROC_MAGIC)
+        if k.UNPRIVILEGED and path == "/proc/sys/kernel/domainname":  # the file belongs to the host's root
+            k.setdomainname(value.encode())
+        else:
+            _write(path, value.encode(), magic=k.PROC_MAGIC)
 
 
 def _write_sysctls_as_root(plan: ContainerPlan, user: UserNamespace, settings: Settings) -> None:

@@ -166,7 +166,10 @@ def _child(
         k.close_all_but({0, 1, 2})
         os.chdir(bundle.path)
         search = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-        os.execve(command[0], command, {"PATH": search, "CRIU_CONFIG_FILE": bundle.path + "/criu.conf"})
+        environment = {"PATH": search, "CRIU_CONFIG_FILE": bundle.path + "/criu.conf"}
+        if k.UNPRIVILEGED:  # it finds the user's systemd there
+            environment["XDG_RUNTIME_DIR"] = os.environ.get("XDG_RUNTIME_DIR", "")
+        os.execve(command[0], command, environment)
     except OSError as error:
         words = (error.strerror or str(error)).lower().replace('"', "'")
         with open(command[command.index("--log") + 1], "a") as log:

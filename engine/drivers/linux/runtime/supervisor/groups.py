@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 from . import cgroups, kernel
 
@@ -48,8 +49,11 @@ class Groups:
 
     def claim_process(self, container: str, pid: int) -> None:
         """Record the first process of a container without a cgroup, so that the next supervisor can kill it."""
-        with open(f"{self._directory}/{container}", "wb") as claim:
-            claim.write(_identity(pid))
+        try:
+            with open(f"{self._directory}/{container}", "wb") as claim:
+                claim.write(_identity(pid))
+        except OSError as error:  # the container runs, so its start must not fail
+            print(f"cannot claim {container}: {error}", file=sys.stderr, flush=True)
 
     def join_files(self, container: str) -> tuple[int, ...]:
         """Return descriptors of the files with which a process joins a cgroup. They stay open for the most recently

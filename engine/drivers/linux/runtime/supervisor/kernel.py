@@ -143,6 +143,10 @@ def status_fields(pid: int) -> dict[int, bytes]:
         return {}
 
 
+def setdomainname(name: bytes) -> None:
+    _checked(_libc.setdomainname(name, ctypes.c_size_t(len(name))))
+
+
 def prctl(option: int, a: int = 0, b: int = 0, c: int = 0, d: int = 0) -> int:
     return _checked(_libc.prctl(option, a, b, c, d))
 

@@ -178,10 +178,10 @@ class ProcessTable:
         self._starting.discard(process)
         process.settle()
         self._copier.open(process)
-        self._reply(process, True, process.pid)
-        self._ooms.watch(process)
         if not process.exec_id and not process.group["trees"]:
             self._groups.claim_process(process.id, process.pid)
+        self._reply(process, True, process.pid)
+        self._ooms.watch(process)
 
     def fail(self, process: Process, message: str, exit_code: int, number: int, *, reaped: bool) -> None:
         """The child failed before it executed its program: clean up, then reply."""
