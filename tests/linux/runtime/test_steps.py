@@ -46,7 +46,7 @@ def follow(listed: bytes, error_of: Callable[[str], int] = lambda name: 0) -> li
 def exec_list(**changes: Any) -> bytes:
     process = {"args": ["sh"], "env": ["PATH=/sbin:/bin"], "user": {"uid": 7, "gid": 7}}
     made = plan.exec_plan(ExecLaunch(exec_id="e", container_id="c", process=process, stdio=Stdio(tty=True)))
-    made |= {"user_namespace": None, "cgroup": {"into": "", "join": (9,)}}
+    made |= {"user_namespace": None, "namespaces": kernel.EXEC_NAMESPACES, "cgroup": {"into": "", "join": (9,)}}
     made["process"] |= {"seccomp": bytes(8), "seccomp_early": True, **changes}
     return steps.exec_process(made, SETTINGS, waits=True)
 
