@@ -21,7 +21,7 @@ test: setup tools check
 .PHONY: quick
 quick: setup
 	$(BIN)/python -m pytest -m "not root" tests/aggregates tests/planning tests/oci tests/build tests/projections \
-	  tests/log tests/replay tests/raft tests/peers tests/http2 tests/architecture
+	  tests/api tests/log tests/replay tests/raft tests/peers tests/http2 tests/architecture
 
 # Long crash tests: 50 kills at random moments, 100 kills during transfers of images, 200 networks with 500 endpoints,
 # 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12. Then the kills again

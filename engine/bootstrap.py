@@ -86,16 +86,13 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     """Run an engine until SIGTERM or SIGINT. SIGHUP applies the configuration from `reread`, SIGUSR1 writes the stacks
     of all tasks. Raises ConfigError if the engine cannot start."""
-    process.prepare_process()
     proxies.take_over(config, os.environ)
     first, tls = config, _tls(config)
-    _check_requirements(config)
+    config, id_map = _prepared(config)
     if not config.rootless:
         for line in requirements.advice():
             logger.warning(line)
         _check_cgroups(discover())
-    config = with_cgroup_driver(config, LinuxHost().facts())
-    config, id_map = remapped(config)
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
     with (
         trio.open_signal_receiver(*SIGNALS) as signals,
@@ -152,6 +149,13 @@ async def _serve_collectors(engine: Engine) -> None:
     await _serve_metrics(engine.metrics_app(), [listener])
 
 
+def _prepared(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
+    """Prepare the process, check the host, and adapt the configuration to it. Raises ConfigError."""
+    process.prepare_process()
+    _check_requirements(config)
+    return remapped(with_cgroup_driver(config, LinuxHost().facts()))
+
+
 def _tls(config: DaemonConfig) -> TlsTerminator | None:
     """Raises ConfigError."""
     if not config.tls:
@@ -166,10 +170,7 @@ def _tls(config: DaemonConfig) -> TlsTerminator | None:
 async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
     """Compare the log of a stopped engine with the machine, and optionally repair the differences. Raises
     ConfigError."""
-    process.prepare_process()
-    _check_requirements(config)
-    config = with_cgroup_driver(config, LinuxHost().facts())
-    config, id_map = remapped(config)
+    config, id_map = _prepared(config)
     with explained(), _roots_held(config, id_map):
         async with _open_engine(config, id_map, read_only=not repair) as engine:
             return await (engine.recover() if repair else engine.examine())
@@ -184,9 +185,7 @@ async def teardown(config: DaemonConfig) -> None:
 @asynccontextmanager
 async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
     """Run an engine without sockets, for a command that works on its data. Raises ConfigError."""
-    process.prepare_process()
-    _check_requirements(config)
-    config, id_map = remapped(with_cgroup_driver(config, LinuxHost().facts()))
+    config, id_map = _prepared(config)
     with explained(), _roots_held(config, id_map):
         driver = await storage_driver(config.data_root, config.storage_driver)
         config = replace(config, storage_driver=driver, authorization_plugins=(), authorization_rules=None)

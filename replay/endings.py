@@ -232,6 +232,6 @@ def _failed_start(run: Run, news: HostNews, say: Wording) -> Ending:
     failed = run.last(c.ContainerStartFailed)
     assert failed is not None, "the run has an end"
     assert isinstance(failed.event, c.ContainerStartFailed)
-    reason = start_reason(failed.event.error, failed.event.exit_code, news.port_holder, failed.event.port_user)
+    reason = start_reason(failed.event.error, failed.event.exit_code, news.port_holder, failed.event.port_program)
     text = f"{say.name} could not be started {say.times.at(run.ended_at)}: {reason}."
     return Ending(text=text, at=run.ended_at, failure=True)

@@ -37,11 +37,11 @@ def person(actor: str) -> str:
 def process_of(actor: str) -> str:
     """Return `/usr/bin/curl (pid 412), run by cleanup.sh`; "" if the actor is no known process of the host."""
     peer = PEER.fullmatch(actor)
-    if peer is None or not peer["pid"]:
+    if peer is None or not (peer["pid"] or peer["exe"]):
         return ""
-    return f"{peer['exe'] or 'a process'} (pid {peer['pid']})" + (
-        f", run by {peer['parent']}" if peer["parent"] else ""
-    )
+    pid = f" (pid {peer['pid']})" if peer["pid"] else ""
+    parent = f", run by {peer['parent']}" if peer["parent"] else ""
+    return f"{peer['exe'] or 'a process'}{pid}{parent}"
 
 
 def as_sentences(text: str) -> str:

@@ -15,6 +15,7 @@ from replay.local_time import LocalTime
 from replay.people import as_sentences, is_person
 from replay.runs import asked_to_end, past_of
 
+_REQUESTS = c.ContainerStopRequested | c.ContainerKillRequested | c.ContainerCheckpointRequested
 ENDS_MAX = 5
 CONTAINERS_MAX = 100
 """So many of the latest containers are examined."""
@@ -28,7 +29,7 @@ def requested_ends(log: Log, events: Iterable[Recorded], times: LocalTime) -> tu
         match each.event:
             case c.ContainerCreated(name=name) | c.ContainerRenamed(name=name):
                 owners[name] = each.stream
-            case c.ContainerStopRequested() | c.ContainerKillRequested() if is_person(each.cause.actor):
+            case event if isinstance(event, _REQUESTS) and is_person(each.cause.actor):
                 requests[each.stream] = each.position
     found: list[str] = []
     for stream in sorted(requests, key=requests.__getitem__, reverse=True)[:CONTAINERS_MAX]:

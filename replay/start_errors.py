@@ -53,8 +53,8 @@ _PLAIN: tuple[tuple[re.Pattern[str], str], ...] = tuple(
 )
 
 
-def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: "", port_user: str = "") -> str:
-    """Return why a start failed, to follow "could not be started: ". port_user: see ContainerStartFailed."""
+def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: "", port_program: str = "") -> str:
+    """Return why a start failed, to follow "could not be started: ". port_program: see ContainerStartFailed."""
     error = stripped(error)
     taken, command = _PORT_TAKEN.search(error), _COMMAND.search(error)
     if taken is not None:
@@ -67,7 +67,7 @@ def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: 
     for pattern, words in _PLAIN:
         found = pattern.search(error)
         if found is not None:
-            return found.expand(words) + (f", {port_user}" if port_user else "")
+            return found.expand(words) + (f", {port_program}" if port_program else "")
     return error or f"exit code {exit_words(code)}"
 
 

@@ -146,7 +146,8 @@ def _what_went_wrong(question: Question) -> int:
         events = list(reader.events(after=first - 1) if reader.is_of_cluster else suspects(reader, first))
         found += [replace(each, text=where + each.text) for each in failures_in(reader, one.sources, events)]
         lately = reader.events(after=max(first - 1, reader.head - LATELY_EVENTS_MAX), kinds=("container",))
-        ended += [where + text for text in requested_ends(reader, lately, LocalTime(now))]
+        if not question.arguments.json:  # Programs get only failures.
+            ended += [where + text for text in requested_ends(reader, lately, LocalTime(now))]
     found.sort(key=attrgetter("since_ms"))
     if question.arguments.json:
         question.print_json([plain(failure) for failure in found])

@@ -29,7 +29,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.refusal import RequestRefused
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import short
-from replay.people import PEER
+from replay.people import PEER, process_of
 from replay.reader import name_of
 from replay.refusals import attempt, reason
 from replay.swarm.words import of_swarm
@@ -45,10 +45,8 @@ def actor(text: str) -> str:
     if peer is not None:
         name = f" ({peer['user']})" if peer["user"] else ""
         login = f", logged in as {peer['login']}" if peer["login"] else ""
-        program = f", by {peer['exe']}" if peer["exe"] else ""
-        process = f" (pid {peer['pid']})" if peer["pid"] else ""
-        parent = f", run by {peer['parent']}" if peer["parent"] else ""
-        return f"uid {peer['uid']}{name}{login}{program}{process}{parent}"
+        process = process_of(text)
+        return f"uid {peer['uid']}{name}{login}" + (f", by {process}" if process else "")
     kind, _, rest = text.partition(":")
     if kind == "reactor":
         return f"the {rest} reactor"

@@ -84,7 +84,7 @@ class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
     at: int
     error: str
     exit_code: int
-    port_user: str = ""
+    port_program: str = ""
 
 
 class StopContainer(ContainerCommand, frozen=True, kw_only=True):

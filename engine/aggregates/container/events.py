@@ -82,14 +82,14 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
-    """port_user: the program of the host that had a port which the container publishes, as `nginx (pid 412)`."""
+    """port_program: the program of the host that had a port which the container publishes, as `nginx (pid 412)`."""
 
     NAME: ClassVar[str] = "container.start_failed"
     run: int
     at: int
     error: str
     exit_code: int = 0
-    port_user: str = ""
+    port_program: str = ""
 
 
 class ContainerStopRequested(Event, frozen=True, kw_only=True):

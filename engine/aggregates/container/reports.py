@@ -164,7 +164,7 @@ def _start_failed(state: ContainerState, command: c.ReportStartFailed) -> Events
         at=command.at,
         error=command.error,
         exit_code=command.exit_code or UNEXECUTABLE,
-        port_user=command.port_user,
+        port_program=command.port_program,
     )
     if state.host.auto_remove:
         return (failed, e.ContainerRemoveRequested(at=command.at, volumes=True, auto=True))

@@ -25,7 +25,7 @@ _RENAMED = re.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
 class ProcessTable:
     """The ProcessTable port."""
 
-    async def port_user(self, port: int, protocol: str) -> str:
+    async def port_program(self, port: int, protocol: str) -> str:
         with trio.move_on_after(PORT_TIMEOUT_S), contextlib.suppress(OSError):
             command = ["ss", "--listening", "--numeric", "--processes", f"--{protocol}", f"sport = :{port}"]
             done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)

@@ -68,7 +68,7 @@ class Host(Protocol):
 class ProcessTable(Protocol):
     """The host's `ps` and `ss`."""
 
-    async def port_user(self, port: int, protocol: str) -> str:
+    async def port_program(self, port: int, protocol: str) -> str:
         """Return the process that listens on a port, as `nginx (pid 412)`; "" if it is unknown. protocol: tcp, udp or
         sctp."""
         ...

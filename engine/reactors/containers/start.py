@@ -85,8 +85,8 @@ class Starts:
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
                 outcome = (self._started(state, 0, *self._held(state)),)
             else:
-                port_user = await self._port_user(state, error)
-                outcome = self._failed(state, error.message, getattr(error, "exit_code", 0), port_user)
+                port_program = await self._port_program(state, error)
+                outcome = self._failed(state, error.message, getattr(error, "exit_code", 0), port_program)
         except Exception as error:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
             outcome = self._failed(state, f"internal error: {error!r}", 0)
@@ -100,7 +100,7 @@ class Starts:
         now = self._context.clock.now_ns()
         return started(self._with_networks(state), endpoints, ports, self._context.views.networks, pid=pid, at=now)
 
-    def _failed(self, state: ContainerState, error: str, exit_code: int, port_user: str = "") -> tuple[Command, ...]:
+    def _failed(self, state: ContainerState, error: str, exit_code: int, port_program: str = "") -> tuple[Command, ...]:
         """Return the failure, and the release of everything that the start held."""
         report = c.ReportStartFailed(
             container_id=state.container_id,
@@ -108,16 +108,16 @@ class Starts:
             at=self._context.clock.now_ns(),
             error=error,
             exit_code=exit_code or UNEXECUTABLE,
-            port_user=port_user,
+            port_program=port_program,
         )
         return (report, *transactions.release(self._with_networks(state), self._context.views.networks.lookup))
 
-    async def _port_user(self, state: ContainerState, error: PortError | Rejected) -> str:
+    async def _port_program(self, state: ContainerState, error: PortError | Rejected) -> str:
         """Return the program whose port made a start fail, or "". Docker's message does not name it."""
         if isinstance(error, PortError) and error.errno == errno.EADDRINUSE:
             for port in self._held(state)[1]:
                 if f":{port.host_port}:" in error.message and f"/{port.protocol}:" in error.message:
-                    return await self._context.ports.process_table.port_user(port.host_port, port.protocol)
+                    return await self._context.ports.process_table.port_program(port.host_port, port.protocol)
         return ""
 
     async def _has_already_run(self, state: ContainerState, error: PortError | Rejected) -> bool:
