@@ -16,7 +16,7 @@ import msgspec
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState
 from engine.aggregates.values import endpoint_options
-from engine.aggregates.values.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS
+from engine.aggregates.values.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS, TRUE
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.links import parse_link
@@ -101,7 +101,7 @@ def families(body: CreateNetworkBody, options: dict[str, str]) -> tuple[bool, bo
 
 
 def _boolean(option: str, text: str) -> bool:
-    if text in ("1", "t", "T", "true", "TRUE", "True"):
+    if text in TRUE:
         return True
     if text in ("0", "f", "F", "false", "FALSE", "False"):
         return False

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
+from engine.aggregates.values.bridge_options import needs_gateway
 from engine.aggregates.values.network_drivers import (
     BRIDGE,
     BUILT_IN,
@@ -127,8 +128,13 @@ class NewNetworks:
             host_id=self._host_id,
         )
         named = {pool.gateway for pool in asked}
+
+        def has_gateway(six: bool) -> bool:
+            needed = needs_gateway(body.options or {}, 6 if six else 4, internal=body.internal)
+            return needed and driver.has_gateway(six=six)
+
         return tuple(
-            pool if pool.gateway in named or driver.has_gateway(six=":" in pool.subnet) else replace(pool, gateway="")
+            pool if pool.gateway in named or has_gateway(":" in pool.subnet) else replace(pool, gateway="")
             for pool in subnets.choose_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6, space=space)
         )
 

@@ -224,3 +224,23 @@ def test_a_container_on_two_networks(engine: Engine) -> None:
     assert address(engine, "both", "one") in shown
     assert address(engine, "both", "two") in shown
     assert engine.out("exec", "both", "ip", "route").count("default") == 1
+
+
+@pytest.mark.parametrize("option", ["inhibit_ipv4=true", "gateway_mode_ipv4=isolated"])
+def test_a_network_without_a_gateway_gives_all_addresses_to_containers(engine: Engine, option: str) -> None:
+    options = ("--internal", "--subnet", "192.168.135.0/31", "-o", f"com.docker.network.bridge.{option}")
+    engine.cli("network", "create", *options, "pair")
+    serve(engine, "one", "--network", "pair")
+    assert engine.out("run", "--network", "pair", "busybox", "wget", "-qO-", "http://one/") == "page of one"
+
+
+def test_a_request_may_name_one_network_by_its_id_and_by_its_name(engine: Engine) -> None:
+    """Watchtower creates containers so."""
+    network = engine.out("network", "create", "--subnet", "172.30.0.0/29", "--ip-range", "172.30.0.1/32", "watched")
+    endpoints = {"watched": {"IPAMConfig": {"IPv4Address": "172.30.0.2"}}}
+    body = {"Image": "busybox", "Cmd": ["sleep", "99"], "MacAddress": "02:42:ac:11:00:42"}
+    wishes = {"HostConfig": {"NetworkMode": network}, "NetworkingConfig": {"EndpointsConfig": endpoints}}
+    engine.post("/v1.25/containers/create?name=web", body | wishes)
+    engine.post("/containers/web/start")
+    (joined,) = engine.json("/containers/web/json")["NetworkSettings"]["Networks"].values()
+    assert (joined["IPAddress"], joined["MacAddress"]) == ("172.30.0.2", "02:42:ac:11:00:42")

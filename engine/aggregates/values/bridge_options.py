@@ -1,4 +1,4 @@
-"""Options of bridge networks that affect published ports, by Docker's names.
+"""Options of bridge networks that affect addresses and published ports, by Docker's names.
 
 Source: moby daemon/libnetwork/drivers/bridge/labels.go.
 """
@@ -19,6 +19,8 @@ GATEWAY_MODES = {
     6: "com.docker.network.bridge.gateway_mode_ipv6",
 }
 ROUTED = "routed"
+INHIBIT_IPV4 = "com.docker.network.bridge.inhibit_ipv4"
+TRUE = ("1", "t", "T", "TRUE", "true", "True")
 DEFAULT_GATEWAYS = {4: "DefaultGatewayIPv4", 6: "DefaultGatewayIPv6"}
 """Names of auxiliary addresses that replace the bridge as the containers' default gateway."""
 
@@ -39,3 +41,9 @@ def default_gateway(pool: Pool) -> str:
 def is_routed(options: Mapping[str, str], version: int) -> bool:
     """Whether other hosts route to the network's addresses of this family, so that no host port is needed."""
     return options.get(GATEWAY_MODES[version], "") == ROUTED
+
+
+def needs_gateway(options: Mapping[str, str], version: int, *, internal: bool) -> bool:
+    """False if the host has no address of this family on the bridge, and containers have no route to one."""
+    inhibited = version == 4 and options.get(INHIBIT_IPV4, "") in TRUE
+    return not (internal and (inhibited or options.get(GATEWAY_MODES[version], "") == "isolated"))

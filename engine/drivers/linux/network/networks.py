@@ -12,7 +12,7 @@ import os
 import re
 from collections.abc import Mapping
 
-from engine.aggregates.values.bridge_options import BRIDGE_NAME, GATEWAY_MODES, HOST_BINDING, ROUTED
+from engine.aggregates.values.bridge_options import BRIDGE_NAME, GATEWAY_MODES, HOST_BINDING, INHIBIT_IPV4, ROUTED, TRUE
 from engine.aggregates.values.cluster import ID_LENGTH
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.interfaces import HostInterface
@@ -35,14 +35,12 @@ from engine.errors import Fault, PortError
 
 _ICC = "com.docker.network.bridge.enable_icc"
 _MASQUERADE = "com.docker.network.bridge.enable_ip_masquerade"
-_INHIBIT_IPV4 = "com.docker.network.bridge.inhibit_ipv4"
 _SOURCES = {4: "com.docker.network.host_ipv4", 6: "com.docker.network.host_ipv6"}
 _TRUSTED = "com.docker.network.bridge.trusted_host_interfaces"
 _INTERFACE = re.compile(r'[^\s/:"*]{1,15}')
 _IPV6_MTU_MIN = 1280
 _DEFAULT_NETWORK_BRIDGE = "docker0"
 VETH = re.compile(r"veth([0-9a-f]{7})")
-_TRUE = ("1", "t", "T", "TRUE", "true", "True")
 _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 
@@ -140,7 +138,7 @@ def host_addresses(spec: NetworkSpec) -> list[tuple[str, int]]:
     """Return (address, prefix length) of the host on the bridge: the gateways, unless the options say otherwise."""
     found = []
     for subnet, gateway in zip(spec.subnets, spec.gateways, strict=False):
-        inhibited = ":" not in subnet and _flag(spec, _INHIBIT_IPV4, default=False)
+        inhibited = ":" not in subnet and _flag(spec, INHIBIT_IPV4, default=False)
         if gateway and not inhibited and gateway_mode(spec, 6 if ":" in subnet else 4) != "isolated":
             found.append((gateway, int(subnet.partition("/")[2])))
     return found
@@ -150,11 +148,11 @@ def _flag(spec: NetworkSpec, option: str, *, default: bool) -> bool:
     text = spec.options.get(option, "")
     if not text:
         return default
-    if text not in _TRUE + _FALSE:
+    if text not in TRUE + _FALSE:
         raise PortError(
             "create", f'failed to parse {option} value: "{text}" (type string): invalid syntax', fault=Fault.INVALID
         )
-    return text in _TRUE
+    return text in TRUE
 
 
 class LinuxNetworks:
