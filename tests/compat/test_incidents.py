@@ -456,7 +456,7 @@ def test_the_verdict_names_the_person_or_the_cause(engine: Engine, name: str) ->
 def test_a_missing_container_leads_to_the_script_that_removed_it(engine: Engine, tmp_path: Path) -> None:
     sleeper(engine)
     script = tmp_path / "cleanup.sh"
-    script.write_text(f"#!/bin/sh\n{tool('docker')} rm -f web\nexit\n")
+    script.write_text(f"#!/usr/bin/env bash\necho web | xargs {tool('docker')} rm -f\nexit\n")
     script.chmod(0o755)
     subprocess.run([script], env=engine.environment, check=True)
     assert "removed web by force" in engine.replay("why").stdout

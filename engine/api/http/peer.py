@@ -18,6 +18,10 @@ from engine.printable import printable
 
 SO_PEERGROUPS = 59
 NOBODY_LOGGED_IN = 0xFFFFFFFF
+_WRAPPERS = frozenset({"docker", "doas", "find", "flock", "parallel", "runuser", "sudo", "time", "timeout", "xargs"})
+_WRAPPERS_MAX = 4
+_SCRIPT_DESCRIPTORS = {"bash": (255,), "dash": (10,), "sh": (10, 255)}
+"""Where shells keep their script open."""
 
 
 class Peer:
@@ -50,7 +54,7 @@ class Peer:
     def actor(self) -> str:
         """Return `uid=0 gid=0 pid=412 user=root login=carol parent=cleanup.sh exe=/usr/bin/docker`, `tls:carol` or
         `tcp:127.0.0.1:5333`, as of the first call. login: the user who started the session, if that is another one
-        (sudo). parent: the name that the parent process has given itself, at most 15 bytes. Unknown parts are omitted,
+        (sudo). parent: the script or program that has run the client. Unknown parts are omitted,
         and all parts about the process if it has ended."""
         if self.certificate:
             return f"tls:{printable(self.common_name)}"
@@ -68,12 +72,27 @@ class Peer:
             if login not in (self.uid, NOBODY_LOGGED_IN):
                 words.append(f"login={user_name(login) or login}")
         with contextlib.suppress(OSError, ValueError):
-            parent = int(_read(f"/proc/{self.pid}/status").partition(b"\nPPid:")[2].partition(b"\n")[0])
-            if name := os.fsdecode(_read(f"/proc/{parent}/comm")[:-1]):
+            if name := _caller_of(self.pid):
                 words.append(_field("parent", name))
         with contextlib.suppress(OSError):
             words.append(_field("exe", os.readlink(f"/proc/{self.pid}/exe")))
         return " ".join(words)
+
+
+def _caller_of(pid: int) -> str:
+    """Return the name of the nearest ancestor that does more than run a command, or that of its script. Command lines
+    are not read: they may have secrets, and their owner can make the read wait. Raises OSError and ValueError."""
+    for _ in range(_WRAPPERS_MAX):
+        pid = int(_read(f"/proc/{pid}/status").partition(b"\nPPid:")[2].partition(b"\n")[0])
+        name = os.fsdecode(_read(f"/proc/{pid}/comm")[:-1])
+        if name not in _WRAPPERS:
+            break
+    for fd in _SCRIPT_DESCRIPTORS.get(name, ()):
+        with contextlib.suppress(OSError):
+            path = os.readlink(f"/proc/{pid}/fd/{fd}")
+            if path.startswith("/") and not path.startswith("/dev/"):
+                return os.path.basename(path)
+    return name
 
 
 def _field(name: str, value: str) -> str:
