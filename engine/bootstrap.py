@@ -105,6 +105,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
             config = replace(config, storage_driver=await storage_driver(config.data_root, config.storage_driver))
             async with _engine(config, id_map) as engine:
                 process.settle_memory()
+                await engine.until_booted()
                 try:
                     reload = partial(process.reload, engine, first, reread, tls)
                     await _serve(engine, sockets, metrics, tls, signals, reload)

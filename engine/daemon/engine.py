@@ -61,6 +61,8 @@ from engine.reactors.containers.shutdown import stop_containers
 from engine.reactors.host_profile import HostProfile
 
 logger = logging.getLogger("ishmael")
+BOOT_S_MAX = 10.0
+"""After this time the API answers, although containers are still being started by their restart policies."""
 HISTORY_AFTER_S = 5.0
 """The delay after a start before old events are archived."""
 
@@ -111,6 +113,13 @@ class Engine:
             await self._reactors.swarm.stop()
             await self._reactors.plugins.stop_if_unneeded()
             await chronicle.end()
+
+    async def until_booted(self) -> None:
+        """Wait for the containers that start with the engine. As with dockerd, a service that is ordered after the
+        engine then finds them running."""
+        if not self.damage:
+            with trio.move_on_after(BOOT_S_MAX):
+                await self._reactors.containers.booted.wait()
 
     async def _serve_read_only(self, stack: AsyncExitStack, why: str) -> None:
         """WIN-09: serve the valid part of a damaged log. Neither the log nor the machine is changed, because the engine

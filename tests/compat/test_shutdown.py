@@ -71,8 +71,7 @@ def test_the_next_engine_starts_what_policies_want(engine: Engine) -> None:
     assert engine.stop() == 0
     engine.start()
     wanted = {"always", "unless-stopped", "on-failure", "stopped-always", "stopped-on-failure"}
-    for name in wanted:
-        engine.wait_for(lambda name=name: state(engine, name)[0] == "running")
+    assert {row["Names"][0][1:] for row in engine.json("/containers/json")} - {"loops"} == wanted, "at the first answer"
     engine.wait_for(lambda: state(engine, "loops")[0] in ("running", "restarting"))
     assert engine.request("GET", "/containers/gone/json")[0] == 404
     assert state(engine, "no") == ("exited", 3)

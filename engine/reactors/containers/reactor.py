@@ -59,6 +59,8 @@ class Lifecycle:
         self._updates = Updates(context)
         self._connections = NetworkConnections(context, network)
         self._removes = Removes(context)
+        self.booted = trio.Event()
+        """Set when the starts that restart policies ask for at the engine's start have their outcomes."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all states require now, then follow the log from `after`."""
@@ -88,9 +90,12 @@ class Lifecycle:
             for state in self._context.views.containers:
                 if state.shut_down:
                     nursery.start_soon(self._start_when_ended, state.container_id, name=f"end of {state.name}")
+            waiting = [state for state in self._context.views.containers if state.status is Status.RESTARTING]
             due = [state for state in self._context.views.containers if _is_due(state)]
             for state in by_dependency(due):
                 await self._start_surely(state.container_id)
+            await self._starts.until_begun([state.container_id for state in (*due, *waiting)])
+            self.booted.set()
 
     async def _start_when_ended(self, container_id: ContainerID) -> None:
         if _is_due(await self._context.pump.until(CONTAINER, container_id, lambda state: not state.shut_down)):

@@ -14,6 +14,7 @@ import logging
 import os
 import shlex
 import socket
+from collections.abc import Iterable
 from functools import partial
 
 import trio
@@ -155,13 +156,17 @@ class Starts:
     async def _dependencies_begun(self, state: ContainerState) -> None:
         """Wait for the containers on which this one depends, if they are starting: containers that ended together (with
         the host) start together. If one is due later, the start does not wait for it and fails, as in Docker."""
+        await self.until_begun(dependencies(state))
+
+    async def until_begun(self, containers: Iterable[ContainerID]) -> None:
+        """Wait for the outcome of their starts that are in progress or due within a second."""
         now_ns = self._context.clock.now_ns()
 
         def begun(now: ContainerState) -> bool:
             soon = wait_ns(now.restart_due_at, now.restart_delay_ms, now_ns) <= TOGETHER_NS
             return not now.starting and not (now.status is Status.RESTARTING and soon)
 
-        for needed in dependencies(state):
+        for needed in containers:
             await self._context.pump.until(CONTAINER, needed, begun)
 
     async def _request_start(self, state: ContainerState) -> None:
