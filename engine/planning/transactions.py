@@ -21,13 +21,13 @@ from engine.aggregates.network import AllocateEndpoint, NetworkSettings, Network
 from engine.aggregates.ports import ReleasePorts, ReservePorts
 from engine.aggregates.values.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.config import EndpointConfig
+from engine.aggregates.values.endpoint_options import wants_ipv6
 from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest
 from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.network_drivers import OVERLAY
 from engine.aggregates.values.ports import port_requests
 from engine.aggregates.values.subnet import DEFAULT_NETWORK
-from engine.aggregates.values.sysctls import has_ipv6
 from engine.aggregates.volume import ReferenceVolume, ReleaseVolume
 
 NO_DIGEST = Digest("")
@@ -174,7 +174,7 @@ def allocate(
         mac_address=config.mac_address or state.config.mac_address,
         dns_names=tuple(names),
         seed=seed,
-        ipv6=has_ipv6(state.host.sysctls),
+        ipv6=wants_ipv6(config.driver_opts, state.host.sysctls),
     )
 
 

@@ -51,6 +51,14 @@ def test_a_named_interface_uses_up_only_its_own_name(engine: Engine) -> None:
     assert interfaces(engine) == ["eth0", "eth1", "lo"]
 
 
+def test_an_interface_without_ipv6_gets_no_such_address(engine: Engine) -> None:
+    engine.cli("network", "create", "--ipv6", "six")
+    asked = f"name=six,driver-opt={SYSCTLS}=net.ipv6.conf.IFNAME.disable_ipv6=1"
+    engine.cli("run", "-d", "--name", "web", "-p", "8080:80", "--network", asked, "busybox", "sleep", "1000")
+    assert engine.json("/containers/web/json")["NetworkSettings"]["Networks"]["six"]["GlobalIPv6Address"] == ""
+    assert "inet6" not in engine.out("exec", "web", "ip", "address", "show", "eth0")
+
+
 def test_a_network_may_have_its_own_prefix(engine: Engine) -> None:
     """NET-08: container_iface_prefix."""
     engine.cli("network", "create", "-o", "com.docker.network.container_iface_prefix=lan", "one")

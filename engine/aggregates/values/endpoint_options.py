@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.sysctls import sysctl_path
+from engine.aggregates.values.sysctls import has_ipv6, sysctl_path
 
 IFNAME = "com.docker.network.endpoint.ifname"
 SYSCTLS = "com.docker.network.endpoint.sysctls"
@@ -61,6 +61,11 @@ def sysctls(options: Mapping[str, str] | None) -> Mapping[str, str]:
         parts = name.split(".", 4)
         found[".".join((*parts[:3], _PLACEHOLDERS[0], parts[4]))] = value
     return found
+
+
+def wants_ipv6(options: Mapping[str, str] | None, of_container: Mapping[str, str] | None) -> bool:
+    """False if the endpoint's sysctls or those of its container turn IPv6 off."""
+    return has_ipv6(of_container) and sysctls(options).get("net.ipv6.conf.IFNAME.disable_ipv6", "0").strip() == "0"
 
 
 def of_interface(given: Mapping[str, str], interface: str) -> dict[str, str]:

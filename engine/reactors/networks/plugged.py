@@ -19,13 +19,13 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import AssignEndpoint, AssignPools, NetworkState, addressed
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.endpoint_options import wants_ipv6
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.grants import Grant, GrantKind
 from engine.aggregates.values.ids import EndpointID, NetworkID
 from engine.aggregates.values.network_drivers import DEFAULT_IPAM, GATEWAY_NETWORK, NULL_IPAM
 from engine.aggregates.values.ports import exposed_ports, port_requests
 from engine.aggregates.values.subnet import Pool, claim_subnet, mac_address, overlap, parse_mac_address
-from engine.aggregates.values.sysctls import has_ipv6
 from engine.drivers.ports.network import Join
 from engine.drivers.ports.network_plugins import (
     FOR_GATEWAY,
@@ -188,7 +188,7 @@ class PluggedNetworks:
         if (await self.grants.ipam(settings.ipam_plugin)).needs_mac:
             options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
             endpoint = replace(endpoint, mac_address=options[MAC_OPTION])
-        for six in (False, True) if has_ipv6(state.host.sysctls) else (False,):
+        for six in (False, True) if wants_ipv6(_config(state, endpoint).driver_opts, state.host.sysctls) else (False,):
             address = wanted.ipv6_address if six else wanted.ipv4_address
             pools = [
                 pool for pool in settings.pools if overlap(pool.subnet, address or ("::/0" if six else "0.0.0.0/0"))
