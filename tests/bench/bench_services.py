@@ -26,7 +26,7 @@ from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.ports.peers import Credentials
 from engine.peers import certificates
-from engine.peers.frames import HEARTBEAT_S, JOIN_REPLY, ORDERS, AskToJoin, Report, SessionHello, TasksHello
+from engine.peers.frames import HEARTBEAT_S, JOIN_REPLY, ORDERS, AskToJoin, Frames, Report, SessionHello, TasksHello
 from engine.peers.secure import dial
 from engine.peers.task_frames import TO_NODE
 from engine.planning.services.items import Assigned, TaskItem
@@ -166,17 +166,20 @@ async def many_workers(manager: Engine) -> None:
             await frames.send(request)
             joined = await frames.receive(JOIN_REPLY)
         workers.append(Worker(Credentials(joined.roots, key, joined.certificate)))
+        await workers[-1].introduce()
 
-    await at_rest("a manager alone", 2)
+    print(f"a manager alone: {memory(manager):.1f} MiB")
+    manager.cli("swarm", "update", "--dispatcher-heartbeat", "1h")
     async with trio.open_nursery() as nursery:
         while len(workers) < NODES:
             async with trio.open_nursery() as joining:
-                for _ in range(50):
+                for _ in range(20):
                     joining.start_soon(join)
-        print(f"{NODES} nodes have joined: {memory(manager):.1f} MiB")
+        await trio.sleep(2)
+        await at_rest(f"with {NODES} nodes in its log", 3)
+        manager.cli("swarm", "update", "--dispatcher-heartbeat", f"{HEARTBEAT_S}s")
         for worker in workers:
             await nursery.start(worker.keep_session)
-        await trio.sleep(2)
         await at_rest("with their sessions")
         for worker in workers:
             await nursery.start(worker.take_assignments, assigned)
@@ -191,18 +194,28 @@ async def many_workers(manager: Engine) -> None:
 
 class Worker:
     def __init__(self, keys: Credentials) -> None:
-        self._trust = TrustRoot(certificate=keys.roots[0])
         self._dial = partial(dial, TlsNetwork(), MANAGER, keys)
-
-    async def keep_session(self, task_status: trio.TaskStatus[None]) -> None:
         plugins = tuple(("Log", f"driver{number}") for number in range(15))
-        description = NodeDescription(hostname="worker", plugins=plugins, trust=self._trust)
+        description = NodeDescription(hostname="worker", plugins=plugins, trust=TrustRoot(certificate=keys.roots[0]))
+        self._report = msgspec.Raw(msgspec.msgpack.encode(Report(description, "127.0.0.1")))
+
+    async def _open_session(self) -> Frames:
         frames = (await self._dial()).frames
         await frames.send(SessionHello())
         await frames.receive(ORDERS)
+        return frames
+
+    async def introduce(self) -> None:
+        """Put the node's description into the log, which every manager keeps with or without a session."""
+        async with contextlib.aclosing(await self._open_session()) as frames:
+            await frames.send(self._report)
+            await frames.receive(ORDERS)
+
+    async def keep_session(self, task_status: trio.TaskStatus[None]) -> None:
+        frames = await self._open_session()
         task_status.started()
         while True:
-            await frames.send(Report(description, "127.0.0.1"))
+            await frames.send(self._report)
             await trio.sleep((await frames.receive(ORDERS)).next_s)
 
     async def take_assignments(self, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
