@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.patterns import compiled
-from engine.aggregates.values.template_functions import joined
+from engine.aggregates.values.template_functions import TEXT_LENGTH_MAX, joined
 from engine.aggregates.values.templates import Template, TemplateError
 
 DEFAULT_TAG = "{{.ID}}"
@@ -99,6 +99,8 @@ def _fields(subject: LogSubject) -> dict[str, Any]:
 
 
 def _pad(text: str, before: int, after: int) -> str:
+    if max(before, after) > TEXT_LENGTH_MAX:
+        raise ValueError("the result is too long")
     return " " * before + text + " " * after if text else text
 
 

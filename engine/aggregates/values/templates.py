@@ -25,10 +25,12 @@ _HEAD = re.compile(
     r"(?:\s*(?P<names>\$\w*(?:\s*,\s*\$\w*)?)\s*(?P<sign>:?=))?"
 )
 _ACTION = re.compile(
-    r"""\{\{(?P<left>-\ )?(?P<body>(?>"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}).)*?)(?P<right>\ -)?\}\}""", re.DOTALL
+    r"""\{\{(?P<left>-\ )?(?P<body>(?>/\*.*?\*/|"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}|/\*)[^"`])*?)"""
+    r"""(?P<right>\ -)?\}\}""",
+    re.DOTALL,
 )
 _TOKEN = re.compile(
-    r"""\s*(?:(?P<string>"(?:\\.|[^"\\])*"|`[^`]*`)|(?P<number>[+-]?\d+(?:\.\d+)?)|(?P<fields>(?:\.[A-Za-z_]\w*)+)"""
+    r"""\s*(?:(?P<string>"(?:\\.|[^"\\])*"|`[^`]*`)|(?P<number>[+-]?\d{1,19}(?!\d)(?:\.\d+)?)|(?P<fields>(?:\.[A-Za-z_]\w*)+)"""
     r"""|(?P<name>[A-Za-z_]\w*)|(?P<variable>\$\w*(?:\.[A-Za-z_]\w*)*)|(?P<mark>[|().,]))""",
     re.VERBOSE,
 )
@@ -42,9 +44,9 @@ class TemplateError(ValueError):
 class Allowance:
     """What templates may still do. length: characters of their output, and of what functions get and return."""
 
-    def __init__(self, length: int = 1 << 20) -> None:
+    def __init__(self, length: int = 1 << 20, steps: int = STEPS_MAX) -> None:
         self.length = length
-        self.steps = STEPS_MAX
+        self.steps = steps
 
 
 class _Scope(NamedTuple):
@@ -71,6 +73,7 @@ class Template:
         self._type_name = type_name
         self._parts: list[_Part] = []
         self._open: list[_Block] = []
+        self.tokens_left = STEPS_MAX
         self._parse(text)
 
     def _parse(self, text: str) -> None:
@@ -206,6 +209,10 @@ class _Action:
             position = match.end()
         if not self._tokens:
             raise template.complain(line, "missing value for command")
+        template.tokens_left -= len(self._tokens)
+        if template.tokens_left < 0 or sum(word == "(" for _, word, _ in self._tokens) > DEPTH_MAX:
+            raise template.complain(line, "too many words or parentheses")
+        self._strings = {word: _unquoted(word) for kind, word, _ in self._tokens if kind == "string"}
         for kind, word, _ in self._tokens:
             if kind == "name" and word not in ("true", "false", "nil"):
                 template.function(word, line)
@@ -266,7 +273,7 @@ class _Action:
         self._template.spend(scope, 0, sum(len(each) for each in arguments if isinstance(each, Sized)))
         try:
             result = callee(*arguments)
-        except (TypeError, ValueError, LookupError, AttributeError) as error:
+        except (TypeError, ValueError, LookupError, OverflowError, AttributeError) as error:
             raise self._failed(word, offset, f"error calling {word.lstrip('.')}: {error}") from error
         self._template.spend(scope, 0, len(result) if isinstance(result, Sized) else 0)
         return result
@@ -278,7 +285,7 @@ class _Action:
         self._at += 1
         match kind:
             case "string":
-                value: object = word[1:-1] if word[0] == "`" else _unescaped(word[1:-1])
+                value: object = self._strings[word]
             case "number":
                 value = float(word) if "." in word else int(word)
             case "name":
@@ -322,5 +329,8 @@ class _Action:
 _Part = str | _Action | _Block
 
 
-def _unescaped(text: str) -> str:
+def _unquoted(word: str) -> str:
+    text = word[1:-1]
+    if word[0] == "`":
+        return text
     return re.sub(r"\\(.)", lambda match: {"n": "\n", "t": "\t", "r": "\r"}.get(match[1], match[1]), text)

@@ -17,6 +17,8 @@ from engine.aggregates.values.templates import Allowance, Call, Template, Templa
 
 EXPANDED_LENGTH_MAX = 8 << 20
 """How many characters the templates of one task may yield in all."""
+NAME_LENGTH_MAX, NAME_STEPS_MAX = 512, 100
+"""Of a hostname or the source of a cluster mount, which managers fill in for every task."""
 
 
 class _Fields(dict[str, object]):
@@ -52,10 +54,10 @@ class TaskTemplates:
     def cluster_mounts(self) -> tuple[Mount, ...]:
         """Return the mounts of cluster volumes, with their sources filled in."""
         mounts = (each for each in self._spec.container.mounts if each.type == "cluster")
-        return tuple(replace(each, source=self._expand(each.source, "mount source")) for each in mounts)
+        return tuple(replace(each, source=self._name(each.source, "mount source")) for each in mounts)
 
     def hostname(self) -> str:
-        return self._expand(self._spec.container.hostname, "hostname")
+        return self._name(self._spec.container.hostname, "hostname")
 
     def content(self, name: str, data: bytes, values: Mapping[str, bytes]) -> bytes:
         """Fill in a secret or config. values: of those that the task has, by id."""
@@ -89,7 +91,12 @@ class TaskTemplates:
     def _values(self, given: Mapping[str, str] | None) -> Mapping[str, str] | None:
         return given and {key: self._expand(value, f"volume option {key}") for key, value in given.items()}
 
-    def _expand(self, text: str, what: str, **functions: Call) -> str:
+    def _name(self, text: str, what: str) -> str:
+        if "{{" in text and len(text) > NAME_LENGTH_MAX:
+            raise Rejected(Reason.INVALID, f"expanding {what} failed: the template is too long")
+        return self._expand(text, what, Allowance(8 * NAME_LENGTH_MAX, NAME_STEPS_MAX))
+
+    def _expand(self, text: str, what: str, allowance: Allowance | None = None, /, **functions: Call) -> str:
         if "{{" not in text:
             return text
         functions |= {
@@ -98,6 +105,6 @@ class TaskTemplates:
         }
         try:
             template = Template("expansion", text, functions, type_name="*template.Context")
-            return template.execute(self._fields, self._allowance)
+            return template.execute(self._fields, allowance or self._allowance)
         except (TemplateError, RecursionError) as error:
             raise Rejected(Reason.INVALID, f"expanding {what} failed: {error}") from error

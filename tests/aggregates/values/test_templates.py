@@ -20,6 +20,7 @@ def expand(text: str) -> str:
     ("text", "result"),
     [
         ('{{if eq .Slot "1"}}first{{else if eq .Slot "3" "2"}}next{{else}}other{{end}}', "next"),
+        ('a {{- /* one " and }} */ -}} b', "ab"),
         ("{{range $k, $v := .Labels}}{{$k}}={{$v}}{{.}}{{$.Slot}} {{end}}", "a=xx2 b=yy2 "),
         ("{{range .None}}x{{else}}empty{{end}} {{with .Labels}}{{.a}}{{end}}{{with .Labels.c}}c{{end}}", "empty x"),
         ("{{$n := 1}}{{if true}}{{$n = 2}}{{$n := 3}}{{end}}{{$n}}", "2"),
@@ -44,6 +45,8 @@ def test_templates_yield_what_go_yields(text: str, result: str) -> None:
         ("{{range 9999999999}}{{end}}", "too many steps"),
         ('{{$a := "a"}}{{range 99}}{{$a = print $a $a}}{{end}}', "too long"),
         ("{{if 1}}" * 99, "nested"),
+        ("{{" + "(" * 99 + "}}", "too many words or parentheses"),
+        (r"{{/* \"\"}}", "unclosed action"),
     ],
 )
 def test_bad_and_endless_templates_are_refused(text: str, words: str) -> None:
