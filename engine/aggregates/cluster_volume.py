@@ -38,6 +38,8 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     csi_node_id: str
     context: Mapping[str, str] = {}
     error: str = ""
+    is_written: bool = False
+    """Whether a task on the node has been allowed to write."""
 
     @property
     def is_withdrawn(self) -> bool:
@@ -76,8 +78,11 @@ class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class PublishVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """Does nothing if another node has the volume under this CSI id: detaching one would detach both."""
+
     node_id: NodeID
     csi_node_id: str
+    is_written: bool
 
 
 class WithdrawVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
@@ -280,7 +285,9 @@ def _publication(
 ) -> Publication | None:
     known = state.publications.get(command.node_id)
     if isinstance(command, PublishVolume):
-        return known or Publication(serial=state.serial + 1, state=_P.ATTACHING, csi_node_id=command.csi_node_id)
+        if known is None and not any(each.csi_node_id == command.csi_node_id for each in state.publications.values()):
+            known = Publication(serial=state.serial + 1, state=_P.ATTACHING, csi_node_id=command.csi_node_id)
+        return known and replace(known, is_written=known.is_written or command.is_written)
     if known is None:
         return None
     if isinstance(command, WithdrawVolume):
@@ -293,10 +300,12 @@ def _publication(
     return following and replace(known, state=following, context=command.context, error="")
 
 
-def call_done(volume: ClusterVolumeState, node_id: NodeID, at: int) -> ReportPublication:
-    """Return the report that the pending call of a publication has succeeded."""
+def call_outcome(volume: ClusterVolumeState, node_id: NodeID, at: int, error: str = "") -> ReportPublication:
+    """Return the report that the pending call of a publication has ended; without an error, in success."""
     pending = volume.publications[node_id]
-    return ReportPublication(volume_id=volume.id, at=at, node_id=node_id, serial=pending.serial, state=pending.state)
+    return ReportPublication(
+        volume_id=volume.id, at=at, node_id=node_id, serial=pending.serial, state=pending.state, error=error
+    )
 
 
 DECIDER: Decider[ClusterVolumeState] = Decider(

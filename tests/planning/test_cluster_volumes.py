@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from engine.aggregates.cluster_volume import ReportProvisioned, UpdateClusterVolume
-from engine.aggregates.values.cluster import Availability
+from engine.aggregates.node import ReportNodeReady
+from engine.aggregates.values.cluster import Availability, CsiNode, NodeDescription
 from engine.aggregates.values.cluster_volume import Topology, VolumeInfo, VolumeSettings
 from engine.planning.services.volume_requests import create_cluster_volume
 from tests.support.cluster_model import ModelSwarm, node_key
@@ -72,3 +73,24 @@ def test_an_update_keeps_the_publication_a_drain_moves_it_and_a_pause_only_keeps
     deploy(model, "data", 2, image="v2")
     assert (model.placed(), list(model.views.volumes.find("data").publications)) == ([0, 1, 0], [node_key(1)])
     assert "is paused" in model.errors().pop()
+
+
+@pytest.mark.parametrize("claimed", ["", "0"])
+def test_a_node_cannot_have_a_volume_under_the_id_of_another_or_of_all(claimed: str) -> None:
+    model = ModelSwarm(2)
+    said = NodeDescription(csi=(CsiNode(plugin="san:latest", node_id=claimed),))
+    model.execute(ReportNodeReady(node_id=node_key(1), at=model.now, description=said, address=""))
+    add_volume(model, "data", "multi", "all")
+    deploy(model, "data", 2)
+    assert (model.placed(), list(model.views.volumes.find("data").publications)) == ([2, 0], [node_key(0)])
+
+
+@pytest.mark.parametrize("had_only_read", [True, False])
+def test_a_lost_node_keeps_a_new_writer_away_only_if_it_has_written(had_only_read: bool) -> None:
+    model = ModelSwarm(2)
+    add_volume(model, "data", "multi", "onewriter")
+    deploy(model, "data", 1, had_only_read)
+    model.down(0)
+    deploy(model, "data", 0)
+    deploy(model, "data", 1)
+    assert model.placed() == [0, had_only_read]

@@ -105,7 +105,9 @@ class _Caller:
             self.host = ""
 
     async def handshake(self, credentials: Credentials) -> Channel:
-        return await self._handshakes.secure(self._stream, credentials)
+        stream = self._stream
+        del self._stream  # The caller is kept as long as its connection, and a manager has thousands.
+        return await self._handshakes.secure(stream, credentials)
 
 
 def _context(credentials: Credentials, *, server: bool) -> ssl.SSLContext:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import trio
 
 from engine.build import wire
@@ -35,9 +37,11 @@ async def call(address: str, method: str, request: wire.Message, answer: type[wi
     except ValueError as error:
         outcome = grpc.Status(grpc.INTERNAL, f"invalid response: {error}")
     name, words = method.partition("/")[2], outcome.message or f"status {outcome.code}"
-    secrets = (value.decode(errors="replace").strip() for value in getattr(request, "secrets", {}).values())
+    values = (value.decode(errors="replace") for value in getattr(request, "secrets", {}).values())
+    lines = (line.strip() for value in values for line in value.splitlines())
+    secrets = {form for line in lines for form in (line, json.dumps(line, ensure_ascii=False)[1:-1])}
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
-        words = words.replace(secret, "***")
+        words = words[:ANSWER_BYTES_MAX].replace(secret, "***")
     words = "".join(each if each.isprintable() else " " for each in words[:MESSAGE_LENGTH_MAX])
     raise PortError(name, f"{name}: {words}", fault=_FAULTS.get(outcome.code, Fault.SYSTEM), retriable=True)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
-from engine.aggregates.cluster_volume import PublishState, call_done
+from engine.aggregates.cluster_volume import PublishState, call_outcome
 from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.node import NodeStatus
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
@@ -88,7 +88,7 @@ class ClusterModel:
                     reports.append(
                         ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=Observation(phase=phase))
                     )
-        calls = [call_done(each, node_id, self.now) for each in self.views.volumes for node_id in each.publications]
+        calls = [call_outcome(each, node_id, self.now) for each in self.views.volumes for node_id in each.publications]
         self.execute(
             *reports,
             *(each for each in calls if each.state is not PublishState.UNMOUNTING or self._is_up(each.node_id)),

@@ -12,7 +12,7 @@ from engine.aggregates.cluster_volume import (
     PublishState,
     PublishVolume,
     WithdrawVolume,
-    call_done,
+    call_outcome,
 )
 from engine.aggregates.decider import Command
 from engine.aggregates.node import NodeState, NodeStatus
@@ -57,7 +57,7 @@ class VolumeBook:
                 objection = (
                     _unavailable(volume)
                     or self._unreachable(volume, node, chosen)
-                    or self._unshared(volume, node.id, mount, chosen)
+                    or self._sharing_conflict(volume, node.id, mount, chosen)
                 )
                 if not objection:
                     chosen.append(
@@ -81,9 +81,9 @@ class VolumeBook:
     def _unreachable(self, volume: ClusterVolumeState, node: NodeState, chosen: Sequence[VolumeAttachment]) -> str:
         csi, plugin = _csi_of(node, volume), _plugin(volume)
         if csi is None:
-            return f"needs the plugin {plugin}"
+            return f"needs the plugin {plugin}, with an id of its own for the node"
         places = volume.info.accessible_topology if volume.info else ()
-        if places and csi.topology and not any(each.segments.items() <= csi.topology.items() for each in places):
+        if places and not any(each.segments.items() <= csi.topology.items() for each in places):
             return "is in another topology"
         held = self._on_node[node.id, plugin] | {
             each.id for each in chosen if _plugin(self._views.volumes.find(each.id)) == plugin
@@ -92,7 +92,7 @@ class VolumeBook:
             "exceeds the node's limit of volumes" if volume.id not in held and 0 < csi.volumes_max <= len(held) else ""
         )
 
-    def _unshared(
+    def _sharing_conflict(
         self, volume: ClusterVolumeState, node_id: NodeID, mount: Mount, chosen: Sequence[VolumeAttachment]
     ) -> str:
         mode, users = volume.settings.spec.access_mode, self._users[volume.id]
@@ -109,17 +109,22 @@ class VolumeBook:
         if (here := volume.publications.get(node_id)) and here.is_withdrawn:
             return "is being unpublished"
         # Another node may still have it mounted, with data that it has not written yet.
-        if (mode.scope == "single" or mode.sharing == "none" or writes_alone) and (
-            leaving := volume.publications.keys() - users - {node_id}
-        ):
-            return self._held_by(leaving, "is being unpublished")
-        return ""
+        is_exclusive = mode.scope == "single" or mode.sharing == "none"
+        leaving = [
+            key
+            for key, each in volume.publications.items()
+            if key != node_id and (is_exclusive or (writes_alone and each.is_written))
+            if key not in users or self._is_down(key)
+        ]
+        return self._held_by(leaving, "is being unpublished") if leaving else ""
+
+    def _is_down(self, node_id: NodeID) -> bool:
+        node = self._views.nodes.get(node_id)
+        return node is not None and node.status is NodeStatus.DOWN
 
     def _held_by(self, holders: Iterable[NodeID], words: str) -> str:
-        for node in filter(None, map(self._views.nodes.get, sorted(holders))):
-            if node.status is NodeStatus.DOWN:
-                return f"stays on node {node.id}, which is down, until that returns or is removed"
-        return words
+        down = min(filter(self._is_down, holders), default="")
+        return f"stays on node {down}, which is down, until that returns or is removed" if down else words
 
 
 def _unavailable(volume: ClusterVolumeState) -> str:
@@ -133,7 +138,10 @@ def _plugin(volume: ClusterVolumeState) -> str:
 
 
 def _csi_of(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
-    return next((each for each in node.description.csi if volume.settings.is_of(each.plugin)), None)
+    """A node chooses its own CSI id. An empty one would stand for all nodes, and another's for that node."""
+    found = next((each for each in node.description.csi if volume.settings.is_of(each.plugin) and each.node_id), None)
+    others = (each.csi_node_id for key, each in volume.publications.items() if key != node.id)
+    return found if found is not None and found.node_id not in others else None
 
 
 def volume_objection(views: ClusterViews, task: TaskState) -> str:
@@ -157,9 +165,17 @@ def plan_publications(views: ClusterViews, now: int) -> tuple[Command, ...]:
 
 def _changes(views: ClusterViews, volume: ClusterVolumeState, now: int) -> Iterator[Command]:
     needed = {task.node_id for task in views.tasks.of(volume.id) if task.occupies}
-    for node in filter(None, map(views.nodes.get, sorted(needed - volume.publications.keys()))):
+    writers = {
+        task.node_id
+        for task in views.tasks.of(volume.id)
+        if task.occupies and any(each.id == volume.id and not each.read_only for each in task.volumes)
+    }
+    settled = {key for key, each in volume.publications.items() if each.is_written or key not in writers}
+    for node in filter(None, map(views.nodes.get, sorted(needed - settled))):
         if csi := _csi_of(node, volume):
-            yield PublishVolume(volume_id=volume.id, at=now, node_id=node.id, csi_node_id=csi.node_id)
+            yield PublishVolume(
+                volume_id=volume.id, at=now, node_id=node.id, csi_node_id=csi.node_id, is_written=node.id in writers
+            )
     # A failed task that is still wanted gets a successor soon. Attaching again may take minutes.
     needed |= {
         task.node_id for task in views.tasks.of(volume.id) if task.is_wanted and task.seen.phase is not Phase.COMPLETE
@@ -168,7 +184,7 @@ def _changes(views: ClusterViews, volume: ClusterVolumeState, now: int) -> Itera
         if node_id not in needed and not publication.is_withdrawn:
             yield WithdrawVolume(volume_id=volume.id, at=now, node_id=node_id)
         elif publication.state is PublishState.UNMOUNTING and views.nodes.get(node_id) is None:
-            yield call_done(volume, node_id, now)
+            yield call_outcome(volume, node_id, now)
 
 
 def for_plugin(

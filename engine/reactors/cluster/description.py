@@ -55,7 +55,8 @@ class SelfDescription:
             await self._context.ports.plugins.available(VOLUME)  # A plugin of the host counts after its handshake.
             known = {name: known.get(name) or await self._describe(name) for name in self._storage.plugins()}
             self._csi = tuple(filter(None, known.values()))
-            if reported != (reported := (self._csi, self._of_engine().plugins)):
+            before, reported = reported, (self._csi, self._of_engine().plugins)
+            if reported != before:
                 report()
             with trio.move_on_after(AGAIN_S) as quiet:
                 await log_grows(pump, after, "plugin")

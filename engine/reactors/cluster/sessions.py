@@ -69,24 +69,25 @@ class Sessions:
             await frames.send(Refused(f"node {node_id} is not part of this swarm: it was removed"))
             return
         frames.bytes_max = REPORT_BYTES_MAX
-        async with trio.open_nursery() as nursery:
-            session = self._newest[node_id] = _Session(self, node_id, frames, nursery)
-            self._open[session] = None
-            try:
-                session.update()
-                await session.listen()
-            except PeerGone as gone:
-                if self._newest.get(node_id) is session:
-                    del self._newest[node_id]
+        try:
+            async with trio.open_nursery() as nursery:
+                session = self._newest[node_id] = _Session(self, node_id, frames, nursery)
+                self._open[session] = None
+                try:
+                    session.update()
+                    while not await session.take(await frames.receive(REPORT)):
+                        pass
+                finally:
+                    del self._open[session]
+                    if self._newest.get(node_id) is session:
+                        del self._newest[node_id]
+                session.end()
+        except* PeerGone as ends:
+            for gone in ends.exceptions:
+                if isinstance(gone, PeerGone):
                     await self.lost(node_id, gone)
-                raise
-            finally:
-                del self._open[session]
-                if self._newest.get(node_id) is session:
-                    del self._newest[node_id]
-            session.end()
 
-    def _may_cost(self, node_id: NodeID) -> bool:
+    def _spend_allowance(self, node_id: NodeID) -> bool:
         """Take one from a node's allowance. If there is none, its next heartbeat says the same again."""
         now = trio.current_time()
         refilled_at = max(self._refilled_at.get(node_id, now), now) + REFILL_S
@@ -98,7 +99,7 @@ class Sessions:
     async def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
         """Return b"" if none can be signed now. The node stays ready, and asks again."""
         try:
-            return await self._manager.authority.renew(node_id, request) if self._may_cost(node_id) else b""
+            return await self._manager.authority.renew(node_id, request) if self._spend_allowance(node_id) else b""
         except PortError as error:
             if error.message != self._last_warning:
                 logger.warning("the certificate of node %s is not renewed yet: %s", node_id, error.message)
@@ -138,7 +139,11 @@ class Sessions:
             return True
         node = self._manager.views.nodes.get(node_id)
         said = (NodeStatus.READY, report.description, report.address)
-        if node is not None and (node.status, node.description, node.address) != said and self._may_cost(node_id):
+        if (
+            node is not None
+            and (node.status, node.description, node.address) != said
+            and self._spend_allowance(node_id)
+        ):
             await self._execute(
                 ReportNodeReady(node_id=node_id, at=at, description=report.description, address=report.address)
             )
@@ -190,7 +195,7 @@ class Sessions:
 
 
 class _Session:
-    """One node's session. A leader has thousands, so only `listen` has a task all the time."""
+    """One node's session. A leader has thousands, so only its receiver has a task all the time."""
 
     def __init__(self, sessions: Sessions, node_id: NodeID, frames: Frames, nursery: trio.Nursery) -> None:
         self._sessions = sessions
@@ -200,17 +205,15 @@ class _Session:
         self._given: Orders | None = None
         self._certificate = b""
         self._request = b""
-        self._is_sending = self._is_renewing = self._is_stale = False
+        self._is_sending = self._is_renewing = False
+        self._was_updated = False
+        """During a send. Computing the orders after every heartbeat would cost too much."""
 
     def end(self) -> None:
         self._nursery.cancel_scope.cancel()
 
-    async def listen(self) -> None:
-        """Run until the node leaves."""
-        while not await self._take(await self._frames.receive(REPORT)):
-            pass
-
-    async def _take(self, report: Report) -> bool:
+    async def take(self, report: Report) -> bool:
+        """Answer a heartbeat. Return whether the session is over."""
         self._request = report.request
         if report.request and not self._is_renewing:
             self._is_renewing = True
@@ -218,7 +221,9 @@ class _Session:
         if not (self._is_sending or report.leaving):  # Orders are an answer too.
             self._is_sending, period_s = True, self._sessions.period_s
             await self._frames.send(Heard(period_s - trio.current_time() % (period_s / BATCHES)))
-            self._sent()
+            self._is_sending = False
+            if self._was_updated:
+                self.update()
         return await self._sessions.take(self._node_id, report)
 
     async def _renew(self) -> None:
@@ -230,25 +235,22 @@ class _Session:
         self._is_renewing = False
 
     def update(self) -> None:
-        """Begin to send the node's orders if they have changed."""
-        self._is_stale = self._is_sending
-        if not self._is_sending:
-            orders = self._sessions.orders(self._node_id)
-            if orders is None or orders != self._given or self._certificate:
-                self._is_sending = True
-                self._nursery.start_soon(self._command)
+        """Begin to send the node's orders if they have changed. A sender that is at work looks again itself."""
+        self._was_updated = self._is_sending
+        if not self._is_sending and self._has_news():
+            self._is_sending = True
+            self._nursery.start_soon(self._send_orders)
 
-    async def _command(self) -> None:
-        self._given = self._sessions.orders(self._node_id)
-        if self._given is None:
-            await self._frames.send(Refused(f"node {self._node_id} was removed from the swarm"))
-            self.end()
-            return
-        certificate, self._certificate = self._certificate, b""
-        await self._frames.send(replace(self._given, certificate=certificate))
-        self._sent()
+    def _has_news(self) -> bool:
+        return bool(self._certificate) or self._given is None or self._given != self._sessions.orders(self._node_id)
 
-    def _sent(self) -> None:
+    async def _send_orders(self) -> None:
+        while self._has_news():
+            self._given = self._sessions.orders(self._node_id)
+            if self._given is None:
+                await self._frames.send(Refused(f"node {self._node_id} was removed from the swarm"))
+                self.end()
+                return
+            certificate, self._certificate = self._certificate, b""
+            await self._frames.send(replace(self._given, certificate=certificate))
         self._is_sending = False
-        if self._is_stale:
-            self.update()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.cluster_volume import PublishState, call_done
+from engine.aggregates.cluster_volume import PublishState, call_outcome
 from engine.aggregates.decider import Cause, Command, Rejected
 from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
@@ -164,9 +164,7 @@ class Dispatcher:
             return
         if (own.serial, own.state) == (report.serial, PublishState.UNMOUNTING):
             with contextlib.suppress(Rejected):  # It was removed by force.
-                await self._log.execute(
-                    replace(call_done(volume, node_id, self._clock.now_ns()), error=report.error), cause=cause
-                )
+                await self._log.execute(call_outcome(volume, node_id, self._clock.now_ns(), report.error), cause=cause)
 
     async def _record_guest(self, report: GuestReport, node_id: NodeID, cause: Cause) -> GuestAnswer:
         await self._log.read_index()  # The network may just have been created on another manager.

@@ -1,10 +1,11 @@
 """A node's side of cluster volumes: it mounts them for its tasks, and unmounts those that are withdrawn.
 
-A file in memory is written before each mount. It lasts as long as the mount can: beyond the engine, until a reboot.
+A file on tmpfs is written before each mount. It lasts as long as the mount can: beyond the engine, until a reboot.
 """
 
 from __future__ import annotations
 
+import contextlib
 from functools import partial
 
 import msgspec
@@ -26,6 +27,7 @@ from engine.reactors.tasks import KeyedTasks, Turns, log_failure
 OWNER = "volume-"
 """With a volume's id, the owner of that file."""
 _FILE = "mounted"
+RETRIES, RETRY_S = 5, 1.0
 
 
 class NodeVolumes:
@@ -47,7 +49,14 @@ class NodeVolumes:
         self.reports = {key: each for key, each in self.reports.items() if each.serial == self._withdrawal(key)}
 
     async def mount(self, volume_id: str) -> MountedVolume:
-        """Waits until the leader has attached the volume, or has failed to. Raises PortError."""
+        """Waits until the leader has attached the volume. Raises PortError if that, or mounting, keeps failing."""
+        for _ in range(RETRIES):
+            with contextlib.suppress(PortError):
+                return await self._try_mount(volume_id)
+            await trio.sleep(RETRY_S)
+        return await self._try_mount(volume_id)
+
+    async def _try_mount(self, volume_id: str) -> MountedVolume:
         while (item := self._items.get(volume_id)) is None or not (
             item.publication.error or item.publication.state is PublishState.PUBLISHED
         ):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -16,10 +16,10 @@ from engine.aggregates.cluster_volume import (
     PublishState,
     ReportProvisioned,
     ReportProvisionFailed,
-    call_done,
+    call_outcome,
 )
 from engine.aggregates.decider import Command, Rejected
-from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.cluster import HOUR_NS, NodeID
 from engine.drivers.ports.csi import ClusterStorage
 from engine.errors import Fault, PortError
 from engine.planning.services.volume_requests import forget_cluster_volume
@@ -29,6 +29,9 @@ from engine.reactors.tasks import KeyedTasks, Turns
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
+
+OTHER_ERROR_NS = HOUR_NS
+"""The error of a call that keeps failing is replaced only this often, because each may have a new request id."""
 
 
 class VolumeController:
@@ -67,39 +70,38 @@ class VolumeController:
                 return
             volume = manager.views.volumes.find(call.volume_id)
             try:
-                outcome = await (self._publish(volume, call.node_id) if call.node_id else self._provision(volume))
+                outcome = await self._call_plugin(call, volume)
             except PortError as error:
-                at, words = manager.now_ns(), error.message
-                if call.node_id:
-                    await self._record(volume, replace(call_done(volume, call.node_id, at), error=words))
-                else:
-                    await self._record(volume, ReportProvisionFailed(volume_id=volume.id, at=at, error=words))
-                raise PortError(error.operation, words, retriable=True) from error
+                await self._record_failure(call, volume, error.message)
+                raise PortError(error.operation, error.message, retriable=True) from error
             await self._record(volume, *outcome)
 
-    async def _provision(self, volume: ClusterVolumeState) -> Sequence[Command]:
-        """A volume that is removed during its creation may exist. Only creating it again reveals its id."""
-        manager = self._manager
-        opened = for_plugin(manager.views, volume, manager.open)
-        if volume.info is not None:
-            await self._storage.delete(opened)
-            return forget_cluster_volume(volume, manager.now_ns())
-        try:
-            info = await self._storage.create(opened)
-        except PortError as error:
-            if error.fault is Fault.INVALID and volume.status is ClusterVolumeStatus.REMOVING:
-                return forget_cluster_volume(volume, manager.now_ns())
-            raise
-        return [ReportProvisioned(volume_id=volume.id, at=manager.now_ns(), info=info)]
+    async def _call_plugin(self, call: _Call, volume: ClusterVolumeState) -> Sequence[Command]:
+        storage, now = self._storage, self._manager.now_ns
+        opened = for_plugin(self._manager.views, volume, self._manager.open)
+        match call.step:
+            case "create" | "identify":
+                try:
+                    return [ReportProvisioned(volume_id=volume.id, info=await storage.create(opened), at=now())]
+                except PortError as error:
+                    if error.fault is Fault.INVALID and call.step == "identify":
+                        return forget_cluster_volume(volume, now())
+                    raise
+            case "delete":
+                await storage.delete(opened)
+                return forget_cluster_volume(volume, now())
+            case "attach":
+                context = await storage.attach(opened, volume.publications[call.node_id].csi_node_id)
+                return [replace(call_outcome(volume, call.node_id, now()), context=context)]
+            case "detach":
+                await storage.detach(opened, volume.publications[call.node_id].csi_node_id)
+                return [call_outcome(volume, call.node_id, now())]
 
-    async def _publish(self, volume: ClusterVolumeState, node_id: NodeID) -> Sequence[Command]:
-        manager, publication = self._manager, volume.publications[node_id]
-        opened = for_plugin(manager.views, volume, manager.open)
-        if publication.is_withdrawn:
-            await self._storage.detach(opened, publication.csi_node_id)
-            return [call_done(volume, node_id, manager.now_ns())]
-        context = await self._storage.attach(opened, publication.csi_node_id)
-        return [replace(call_done(volume, node_id, manager.now_ns()), context=context)]
+    async def _record_failure(self, call: _Call, volume: ClusterVolumeState, words: str) -> None:
+        at, known = self._manager.now_ns(), volume.publications[call.node_id].error if call.node_id else volume.error
+        if not known or at > volume.updated_at + OTHER_ERROR_NS:
+            of_volume = ReportProvisionFailed(volume_id=volume.id, at=at, error=words)
+            await self._record(volume, call_outcome(volume, call.node_id, at, words) if call.node_id else of_volume)
 
     async def _record(self, volume: ClusterVolumeState, *commands: Command) -> None:
         with contextlib.suppress(Rejected):  # It was removed by force.
@@ -110,14 +112,17 @@ class _Call(NamedTuple):
     """Identifies a call. node_id, serial: of its publication, if it has one."""
 
     volume_id: str
-    step: str
+    step: Literal["create", "identify", "delete", "attach", "detach"]
+    """identify: a volume that is removed during its creation may exist. Only creating it again reveals its id."""
     node_id: NodeID = NodeID("")
     serial: int = 0
 
 
 def _due(volume: ClusterVolumeState) -> Iterator[_Call]:
-    if volume.status is not ClusterVolumeStatus.READY:
-        yield _Call(volume.id, "deleting" if volume.info else volume.status.value)
+    if volume.status is ClusterVolumeStatus.CREATING:
+        yield _Call(volume.id, "create")
+    elif volume.status is ClusterVolumeStatus.REMOVING:
+        yield _Call(volume.id, "delete" if volume.info else "identify")
     for node_id, each in volume.publications.items():
         if each.state in (PublishState.ATTACHING, PublishState.DETACHING):
-            yield _Call(volume.id, each.state.value, node_id, each.serial)
+            yield _Call(volume.id, "detach" if each.is_withdrawn else "attach", node_id, each.serial)
