@@ -70,6 +70,7 @@ async def test_unknown_paths_and_methods_are_page_not_found() -> None:
 
 
 async def test_what_is_missing_says_501_and_its_name() -> None:
+    """API-17."""
     async with served() as engine:
         status, _, body = await engine.ask("GET", "/v1.53/containers/a/checkpoints")
         assert status == 501
