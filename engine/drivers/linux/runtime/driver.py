@@ -208,7 +208,8 @@ class LinuxRuntime:
             prepared: ContainerPlan | ForeignPlan = native
         else:
             verb, prefix = "start_foreign", FOREIGN_PREFIX
-            prepared = plan.foreign_plan(launch, self.facts, self._exec_root, self._log_drivers)
+            # runc refuses a link in the path of a root, and /var/run is one.
+            prepared = plan.foreign_plan(launch, self.facts, os.path.realpath(self._exec_root), self._log_drivers)
         path = (launch.spec.get("linux") or {}).get("cgroupsPath") or f"/docker/{launch.container_id}"
         self._groups.learn({launch.container_id: plan.cgroup_path(path)})
         fds = (launch.netns_fd,) if launch.netns_fd >= 0 else ()
