@@ -78,6 +78,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
 """The time for requests in progress when the engine stops; streams that follow would not end by themselves."""
+ANSWER_S = 15.0
+"""The further time for responses that have not begun, if systemd keeps the socket: then a restart loses no request."""
 SCRAPERS_MAX = 32
 _serve_metrics = partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX)
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
@@ -131,7 +133,8 @@ async def _serve(
     """Serve the API until a signal says to stop."""
     config = engine.config
     async with trio.open_nursery() as nursery:
-        await nursery.start(partial(serve_api, grace_s=GRACE_S, tls=tls), engine.app, sockets)
+        answer_s = ANSWER_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
+        await nursery.start(partial(serve_api, grace_s=GRACE_S, answer_s=answer_s, tls=tls), engine.app, sockets)
         if metrics:
             await nursery.start(_serve_metrics, engine.metrics_app(), metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))

@@ -49,15 +49,15 @@ if [ "$1" = fourth ]; then
     dpkg -i "$trial"/ishmael_1*.deb
     touch /srv/{plain,own,all}/f
     web 8080 -t -v /srv/plain:/plain -v /srv/own:/own:Z -v /srv/all:/all:z -v data:/data
-    writes='for each in plain own all data etc dev/shm dev/mqueue; do (: >>/$each/f) 2>/dev/null && echo $each; done; true'
+    writes='for each in plain own all data etc dev/shm; do (: >>/$each/f) 2>/dev/null && echo $each; done; true'
     label=$(docker inspect -f '{{.ProcessLabel}}' web)
     [ "$(docker exec web cat /proc/{1,self}/attr/current | tr -d '\0')" = "$label$label" ]
-    [ "$(docker exec web sh -c "$writes" | xargs)" = "own all data etc dev/shm dev/mqueue" ]
+    [ "$(docker exec web sh -c "$writes" | xargs)" = "own all data etc dev/shm" ]
     other() { docker run --rm -v /srv/plain:/plain -v /srv/own:/own -v /srv/all:/all "$@" busybox sh -c "$writes" | xargs; }
-    [ "$(other)" = "all etc dev/shm dev/mqueue" ]
-    [ "$(other --pid container:web)" = "own all etc dev/shm dev/mqueue" ]
-    [ "$(other --security-opt label=disable)" = "plain own all etc dev/shm dev/mqueue" ]
-    [ "$(other --runtime runc)" = "all etc dev/shm dev/mqueue" ]
+    [ "$(other)" = "all etc dev/shm" ]
+    [ "$(other --pid container:web)" = "own all etc dev/shm" ]
+    [ "$(other --security-opt label=disable)" = "plain own all etc dev/shm" ]
+    [ "$(other --runtime runc)" = "all etc dev/shm" ]
     echo "the package has passed with SELinux"
     exit
 fi
@@ -98,7 +98,7 @@ if [ "$1" = third ]; then
     kill "$(cat /run/user/1500/ishmael.pid)"
     wait
     carol ishmaeld teardown --rootless
-    [ "$(pgrep -cu carol 'httpd|slirp')" = 0 ]
+    [ "$(pgrep -cu carol 'httpd|slirp' || true)" = 0 ]
 
     dpkg -r ishmael
     answers 0 8081

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from engine.bootstrap import GRACE_S
 from scripts import package
 from tests.support.counter import CAUSE, Add, counters
 from tests.support.engine import COMMAND_S, ROOT, Engine
@@ -69,6 +72,30 @@ def test_an_upgrade_keeps_containers_and_waiting_clients(engine: Activated) -> N
     waiting.sendall(b"GET /containers/json HTTP/1.0\r\n\r\n")
     engine.start()
     assert b'"/web"' in exchange(waiting, b"")
+
+
+def test_a_slow_request_is_answered_before_the_engine_ends(engine: Activated) -> None:
+    name = engine.out(
+        "run", "-d", "busybox", "sh", "-c", "trap 'echo asked' TERM; echo up; while :; do sleep 0.1; done"
+    )
+    engine.wait_for(lambda: engine.out("logs", name))
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(engine.socket))
+        client.sendall(f"POST /containers/{name}/stop?t=-1 HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        engine.wait_for(lambda: "asked" in engine.out("logs", name))
+        pid, process = engine.json(f"/containers/{name}/json")["State"]["Pid"], engine.process
+        assert process is not None
+        process.terminate()
+        assert engine.manager.recv(100) == b"STOPPING=1"
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(GRACE_S + 0.5)
+        os.kill(pid, signal.SIGKILL)
+        answer = client.recv(4096).lower()
+    process.wait(COMMAND_S)
+    engine.start()
+    engine.cli("rm", name)
+    assert answer.startswith(b"http/1.1 204")
+    assert b"connection: close" in answer
 
 
 def test_a_dry_run_names_the_event_of_a_newer_version(tmp_path: Path) -> None:

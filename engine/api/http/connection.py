@@ -47,6 +47,8 @@ class Connection:
         self._protocols: HttpProtocols
         self.idle = True
         """No request is in progress, so the connection can be closed at any time."""
+        self.unanswered = True
+        """The client has just connected, or its response has not begun."""
         self._send_lock = trio.Lock()
         self._read_scope = trio.CancelScope()
         self._gathered = bytearray()
@@ -137,6 +139,7 @@ class Connection:
     async def send(self, data: bytes) -> None:
         if self._released is not None:
             return  # after a hijack, the route's response is not sent
+        self.unanswered = False
         if not self._send_lock.locked():
             data = send_at_once(self._stream, data)
             if not data:
@@ -155,6 +158,7 @@ class Connection:
 
     async def rest(self, *, idle: bool) -> None:
         self.idle = idle
+        self.unanswered |= not idle
         if idle and (self._half_closed or self._server.closing):
             await self.linger()
 
@@ -182,7 +186,7 @@ class Connection:
         if self._released is not None:
             raise RuntimeError("a connection can be hijacked only once")
         early_input = self._protocols.forget_request() + bytes(self._gathered)
-        self._released = trio.Event()
+        self._released, self.unanswered = trio.Event(), False
         self._read_scope.cancel()
         if self._send_lock.locked():
             async with self._send_lock:

@@ -35,13 +35,15 @@ async def serve_api(
     sockets: Sequence[socket.socket],
     *,
     grace_s: float = 5.0,
+    answer_s: float = 0.0,
     connections_max: float = math.inf,
     tls: TlsTerminator | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled. Then accept no more connections, close idle ones, give requests in progress `grace_s`, and
     close the rest. The caller keeps the sockets (close_listeners removes their files). `started` is called when
-    connections are accepted. connections_max: for sockets that strangers reach; one more ends another."""
+    connections are accepted. connections_max: for sockets that strangers reach; one more ends another. answer_s: the
+    time before the grace for responses that have not begun. Streams begin theirs at once, so they do not use it."""
     live: set[Connection] = set()
     server = Server(app)
 
@@ -68,6 +70,9 @@ async def serve_api(
             for listener in listeners:
                 listener.socket.close()
             await server.close()  # contains no checkpoint, so it is safe while cancelled
+            with trio.move_on_after(answer_s, shield=True):
+                while any(connection.unanswered for connection in live):  # noqa: ASYNC110 - once, at the end
+                    await trio.sleep(IDLE_LINGER_S)
             connections.cancel_scope.deadline = trio.current_time() + grace_s
             with trio.CancelScope(shield=True):
                 if live:

@@ -86,7 +86,9 @@ class Server:
         return self.context.terminated.is_set()
 
     async def close(self) -> None:
-        """Make every connection end after its current request."""
+        """Make every connection end after its current request. The response says so, or the client would send
+        another and lose it."""
+        self.config.keep_alive_max_requests = 0
         await self.context.terminated.set()
 
 
@@ -110,7 +112,7 @@ class HttpProtocols:
 
     async def handle(self, data: bytes) -> None:
         http1, server = self._protocol, self._server
-        if http1.is_between_requests and server.is_open_to(self._peer):
+        if http1.is_between_requests and not server.closing and server.is_open_to(self._peer):
             if answer := server.repeats.answer(data):
                 await self._client.rest(idle=False)
                 await self._client.send(answer)
