@@ -16,7 +16,7 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level
 from engine.daemon.late_imports import postponing
 from engine.daemon.pidfile import pidfile
-from engine.daemon.privileges import assume_privileges
+from engine.daemon.reexec import reexec_if_rootless
 from engine.printable import JsonFormatter, LineFormatter, printable
 
 logger = logging.getLogger("ishmael")
@@ -42,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         config = options.load(given)
         if not given.validate:
-            assume_privileges(config)
+            reexec_if_rootless(config)
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
@@ -61,10 +61,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _maintain(command: str, arguments: list[str]) -> int:
-    from engine.daemon import maintenance  # imported late: the engine's start does not need it
+    from engine.daemon import maintenance_options  # imported late: the engine's start does not need it
 
+    given = maintenance_options.parser(command).parse_args(arguments)
     try:
-        maintenance.run(command, arguments)
+        reexec_if_rootless(config := options.load(given))
+        from engine.daemon import maintenance
+
+        maintenance.run(command, given, config)
     except (ConfigError, OSError) as error:
         print(printable(str(error)), file=sys.stderr)
         return 1

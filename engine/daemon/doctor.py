@@ -19,7 +19,7 @@ import msgspec
 from engine.aggregates.values.drift import Outcome
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
-from engine.daemon.privileges import assume_privileges
+from engine.daemon.reexec import reexec_if_rootless
 from engine.errors import PortError
 from engine.printable import printable, printable_json
 
@@ -67,7 +67,7 @@ def examine(config: DaemonConfig, *, repair: bool) -> tuple[Outcome, ...]:
     """Examine the engine with this configuration, whether it runs or not."""
     if not config.userns_remap and _runs(config.data_root):
         return _ask(config, repair=repair)
-    assume_privileges(config)
+    reexec_if_rootless(config)
     import trio  # Imported late: asking a running engine needs neither trio nor the engine.
 
     from engine import bootstrap

@@ -14,33 +14,18 @@ import trio
 
 from engine import bootstrap
 from engine.api.http.versions import ENGINE_VERSION
-from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import roots
 from engine.daemon.doctor import unix_socket
-from engine.daemon.privileges import assume_privileges
 from engine.daemon.restore import restore
 from engine.eventlog.salvage import salvage
 from engine.migration.importer import import_docker
 from engine.projections.events_feed import EventsFeed
 from engine.projections.views import Views
 
-ABOUT = {
-    "restore": "Replace the log by a copy from `replay backup`. Stop the engine first.",
-    "import-docker": "Copy the images, volumes, networks and containers of a stopped Docker into the engine that runs "
-    "at -H. Docker's files are only read.",
-    "dry-run": "Read the configuration and the whole log with this version, and say what a start would do. Changes "
-    "nothing; another version may be running.",
-    "teardown": "Stop all containers, and remove their networks and the supervisor from the kernel. The data stays. "
-    "Stop the engine first.",
-}
 
-
-def run(name: str, arguments: list[str]) -> None:
+def run(name: str, given: argparse.Namespace, config: DaemonConfig) -> None:
     """Raises ConfigError."""
-    given = _parser(name).parse_args(arguments)
-    config = options.load(given)
-    assume_privileges(config)
     if name == "import-docker":
         import_docker(Path(given.root), unix_socket(config))
     elif name == "restore":
@@ -51,23 +36,6 @@ def run(name: str, arguments: list[str]) -> None:
         trio.run(bootstrap.teardown, config)
     else:
         print("\n".join(_dry_run(bootstrap.remapped(config)[0])))
-
-
-def _parser(name: str) -> argparse.ArgumentParser:
-    """Return the parser of a command that takes the engine's options, which its help does not repeat."""
-    command = options.parser()
-    command.usage, command.description = f"ishmaeld {name} [OPTION OF THE ENGINE]...", ABOUT[name]
-    command.epilog, command.formatter_class = None, argparse.HelpFormatter
-    for action in command._actions:
-        action.help = argparse.SUPPRESS
-    if name == "import-docker":
-        command.usage += " [ROOT]"
-        command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
-    elif name == "restore":
-        command.usage += " [--force] BACKUP"
-        command.add_argument("backup", metavar="BACKUP", help="its folder")
-        command.add_argument("--force", action="store_true", default=False, help="although it lacks newer containers")
-    return command
 
 
 def _dry_run(config: DaemonConfig) -> Iterator[str]:

@@ -137,7 +137,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     checkpoints: tuple[Checkpoint, ...] = ()
     checkpointing: e.ContainerCheckpointRequested | None = None
     checkpoint_error: str = ""
-    restores: str = ""
+    restored_from: str = ""
     """The checkpoint from which the last start began, or ""."""
 
     @property
@@ -309,7 +309,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         stop=None,
         manually_stopped=False,
         networks=networks,
-        restores=event.checkpoint,
+        restored_from=event.checkpoint,
     )
     return state if by_policy else replace(state, restart_count=0, restart_delay_ms=0)
 

@@ -9,7 +9,7 @@ from engine.aggregates.values.ids import RESTRICTED_NAME
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """directory: of the host, in which its folder is; "" for the container's own."""
+    """directory: the value of --checkpoint-dir; "" for the container's own."""
 
     name: str
     directory: str = ""

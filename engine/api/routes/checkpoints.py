@@ -61,9 +61,11 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def remove(name: str, called: str) -> Response:
         port, request = _port(context), current_request()
         checkpoint, state = checked(called, Query.of(request).text("dir")), context.views.containers.find(name)
-        if checkpoint not in state.checkpoints:
+        path = checkpoint.path(context.ports.folders.path(state.container_id))
+        # Outside the container's folder, the engine deletes only what it has made.
+        if checkpoint not in state.checkpoints and (checkpoint.directory or not await port.exists(path)):
             raise _missing(state, called)
-        await port.remove(checkpoint.path(context.ports.folders.path(state.container_id)))
+        await port.remove(path)
         report = c.ReportCheckpointRemoved(container_id=state.container_id, checkpoint=checkpoint)
         await context.application.execute(report, cause=cause_of(request))
         return empty(204)

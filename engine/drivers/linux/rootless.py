@@ -29,8 +29,8 @@ _CONNECT_S = 10.0
 
 
 def enter(exec_root: str) -> None:
-    """Run this command again inside the namespaces, or return if it is there. The process must have one thread. Raises
-    ConfigError."""
+    """Run this command again inside the namespaces, or return if it is there. The process must have one thread.
+    Kills the containers of a supervisor that has died. Raises ConfigError."""
     if rootless.owner() is not None:
         return
     uid, gid = os.geteuid(), os.getegid()
@@ -46,9 +46,7 @@ def enter(exec_root: str) -> None:
     _move_to_user_manager(command)
     try:
         if not _join_supervisor(exec_root):
-            # A new user namespace has no rights over the processes of an earlier one, but their owner has.
-            for claim in Path(exec_root, "groups").glob("*"):
-                groups.kill_first_process(str(claim))
+            _kill_orphans(exec_root)
             _create(_mapping("uid", uid), _mapping("gid", gid))
         kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
     except OSError as error:
@@ -80,9 +78,17 @@ def _join_supervisor(exec_root: str) -> bool:
             kernel.setns(kernel.pidfd_open(pid), _NAMESPACES)
         except (FileNotFoundError, ConnectionRefusedError, ProcessLookupError):
             return False
+        except OSError as error:
+            raise ConfigError(f"cannot join the supervisor in {exec_root}: {error}") from error
     if os.access(here, os.X_OK):
         os.chdir(here)
     return True
+
+
+def _kill_orphans(exec_root: str) -> None:
+    """Recovery would kill them, but a new user namespace has no rights over the processes of an earlier one."""
+    for claim in Path(exec_root, "groups").glob("*"):
+        groups.kill_first_process(str(claim))
 
 
 def _user(uid: int) -> pwd.struct_passwd:

@@ -42,7 +42,7 @@ def _settings(path: Path) -> dict[str, str]:
 def relabel(path: str, label: str) -> None:
     """See `HostPaths.relabel`. The top is labelled last, so a tree whose top has the label is complete."""
     real, value = os.path.realpath(path), label.encode() + b"\0"
-    if real in SYSTEM_PATHS or os.path.normpath(path) in SYSTEM_PATHS or os.path.dirname(real) == "/home":
+    if real in map(os.path.realpath, SYSTEM_PATHS) or os.path.dirname(real) == os.path.realpath("/home"):
         raise PortError("relabel", f"SELinux relabeling of {path} is not allowed", fault=Fault.INVALID)
     with contextlib.suppress(OSError):
         if os.getxattr(real, XATTR) == value:

@@ -17,6 +17,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.exec import ExecSpec
 from engine.aggregates.values.config import ContainerConfig, HostConfig
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.security import apparmor_profile
 from engine.aggregates.values.selinux import SecurityLabels
@@ -121,8 +122,8 @@ class Processes:
         return state.selinux if self._context.host_profile.rules.selinux else None
 
     async def _relabel(self, given: ProcessInput, labels: SecurityLabels) -> None:
-        """Label what the container gets as binds (VOL-15). Containers that share a network share the generated
-        files."""
+        """Label what the container gets as binds (VOL-15). The generated files always get the shared label, because
+        another container may join the network, and use them, at any time."""
         wanted = dict.fromkeys(given.files.values(), labels.shared)
         if not given.rootfs.lowers:  # vfs; an overlay gets its label from its mount
             wanted[given.rootfs.upper] = labels.mount
@@ -178,18 +179,19 @@ class Processes:
             ipc=f"/proc/{ipc.pid}/ns/ipc" if ipc else "",
             shm=f"/proc/{ipc.pid}/root/dev/shm" if ipc else "",
             network=sandboxing.path,
-            host_network=sandboxing.host or self._inherits_hosts(state, Kind.NETWORK),
-            host_pids=self._inherits_hosts(state, Kind.PID),
-            host_ipc=self._inherits_hosts(state, Kind.IPC),
+            host_network=sandboxing.host or self._donor_is_on_host(state, Kind.NETWORK),
+            host_pids=self._donor_is_on_host(state, Kind.PID),
+            host_ipc=self._donor_is_on_host(state, Kind.IPC),
         )
 
-    def _inherits_hosts(self, state: ContainerState, kind: Kind) -> bool:
-        """Whether the donor is in the host's namespace, in which a rootless engine may stay but which it may not
+    def _donor_is_on_host(self, state: ContainerState, kind: Kind) -> bool:
+        """Whether the last donor is in the host's namespace, in which a rootless engine may stay but which it may not
         join."""
-        donor = self.donor(state, kind) if self._traits.rootless else None
-        if donor is None:
+        if not self._traits.rootless:
             return False
-        host = donor.host
+        host, containers = state.host, self._context.views.containers
+        while (donor_id := donors(host).get(kind)) and (donor := containers.get(ContainerID(donor_id))):
+            host = donor.host
         return {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}[kind] == "host"
 
     async def _nodes(self, state: ContainerState) -> tuple[DeviceNode, ...]:

@@ -271,7 +271,8 @@ class Starts:
                 ),
                 runtime=self._runtimes.get(state.runtime, "native"),
                 netns_fd=sandboxing.netns_fd,
-                checkpoint=state.restores and Checkpoint(name=state.restores).path(self._network.etc.folder(state)),
+                checkpoint=state.restored_from
+                and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )
             async with self.log_plugins.piped(state, launch.log) as log:
                 return await self._runtime.start(replace(launch, log=log))

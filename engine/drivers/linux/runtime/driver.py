@@ -209,7 +209,8 @@ class LinuxRuntime:
         else:
             verb, prefix = "start_foreign", FOREIGN_PREFIX
             # runc refuses a link in the path of a root, and /var/run is one.
-            prepared = plan.foreign_plan(launch, self.facts, os.path.realpath(self._exec_root), self._log_drivers)
+            real = os.path.realpath(self._exec_root)  # noqa: ASYNC240 - on a tmpfs
+            prepared = plan.foreign_plan(launch, self.facts, real, self._log_drivers)
         path = (launch.spec.get("linux") or {}).get("cgroupsPath") or f"/docker/{launch.container_id}"
         self._groups.learn({launch.container_id: plan.cgroup_path(path)})
         fds = (launch.netns_fd,) if launch.netns_fd >= 0 else ()

@@ -5,7 +5,8 @@ Only the host's root may use `trusted.`. In a user namespace, overlays are mount
 
 import os
 
-UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != 0xEFFFFFFD
+_PROC_USER_INIT_INO = 0xEFFFFFFD
+UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != _PROC_USER_INIT_INO
 """As in the supervisor's kernel.py, which workers do not load."""
 _SPACE = b"user." if UNPRIVILEGED else b"trusted."
 OPAQUE_XATTR = _SPACE + b"overlay.opaque"

@@ -22,8 +22,9 @@ MNT_DETACH = 2
 CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS, CLONE_NEWIPC = 0x20000, 0x02000000, 0x04000000, 0x08000000
 CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
 EXEC_NAMESPACES = CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWNET | CLONE_NEWCGROUP | CLONE_NEWPID
-UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != 0xEFFFFFFD
-"""Whether this process was started in another user namespace than the host's, whose inode is fixed."""
+_PROC_USER_INIT_INO = 0xEFFFFFFD
+UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != _PROC_USER_INIT_INO
+"""Whether this process was started in another user namespace than the host's: rootless, or as root in LXC."""
 """Joining a pid namespace affects only children of the process."""
 CLONE_INTO_CGROUP = 0x200000000
 SIGCHLD = 17

@@ -1,11 +1,11 @@
-"""Gives a command the privileges that its configuration asks for, before the engine is loaded."""
+"""The step of every command before it loads the engine. Only a rootless one imports the driver."""
 
 from __future__ import annotations
 
 from engine.config.daemon import DaemonConfig
 
 
-def assume_privileges(config: DaemonConfig) -> None:
+def reexec_if_rootless(config: DaemonConfig) -> None:
     """With `rootless`, begin this command again in the engine's user namespace. Raises ConfigError."""
     if config.rootless:
         from engine.drivers.linux.rootless import enter
