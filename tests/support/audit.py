@@ -314,8 +314,8 @@ def _disk(engine: Engine, world: World) -> Iterator[str]:
     received = {path.parent.name for path in root.glob("builds/*/received")}
     parts = {name for name in _names(root / "builds") if len(name) == 64}
     yield from _strange("part of a build", parts - results_of_steps(events_of(engine)) - received)
-    memory = Path(f"/dev/shm/ishmael-{hashlib.sha256(os.path.abspath(root).encode()).hexdigest()[:16]}")
-    yield from _strange("secret of a build", _names(memory))
+    memory = f"ishmael-{hashlib.sha256(os.path.abspath(root).encode()).hexdigest()[:16]}-*"
+    yield from _strange("secret of a build", map(str, Path("/dev/shm").glob(memory)))
     yield from _strange("volume", _names(root / "volumes") - {state.name for state in world.living("volume")})
     yield from _strange("temporary", _names(root / "tmp"))
     yield from _strange("tree that was not moved", (path.name for path in (root / "grounds").glob("*/*")))

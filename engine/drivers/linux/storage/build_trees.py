@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import errno
+import glob
 import hashlib
 import io
 import json
@@ -17,6 +18,7 @@ import os
 import shutil
 import stat
 import subprocess
+import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -78,7 +80,8 @@ class LinuxBuildTrees:
         own = hashlib.sha256(os.path.abspath(places.data_root).encode()).hexdigest()[:16]
         self._unlisted: set[str] = set()
         """Parts that will never be a step's."""
-        self._memory = f"{MEMORY}/ishmael-{own}"
+        self._secrets_prefix = f"ishmael-{own}-"
+        self._secret_directories: dict[Part, str] = {}
 
     async def begin(self, part: Part, below: Tree, *, bare: bool = False) -> RootFilesystem:
         lowers = self.directories(below)
@@ -181,16 +184,15 @@ class LinuxBuildTrees:
         return path
 
     def secret_directory(self, part: Part) -> str:
-        directory = self._secret_directory(part)
-        os.makedirs(directory, 0o700, exist_ok=True)
-        return directory
+        """A new one with a random name, because every user may create names in MEMORY."""
+        if part not in self._secret_directories:
+            with as_port_error("add a secret file"):
+                self._secret_directories[part] = tempfile.mkdtemp(prefix=self._secrets_prefix, dir=MEMORY)
+        return self._secret_directories[part]
 
     async def remove_secret_files(self, part: Part) -> None:
-        shutil.rmtree(self._secret_directory(part), ignore_errors=True)
-
-    def _secret_directory(self, part: Part) -> str:
-        """Return a path that is short enough for a socket in it: socket paths have at most 107 bytes."""
-        return f"{self._memory}/{os.path.basename(self._places.built(part))[:24]}"
+        if part in self._secret_directories:
+            shutil.rmtree(self._secret_directories.pop(part), ignore_errors=True)
 
     async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
         lowers = self.directories(below)
@@ -373,7 +375,10 @@ class LinuxBuildTrees:
         return await tree_sizes(self._workers, {part: f"{self._places.built(part)}/diff" for part in parts})
 
     async def recover(self) -> tuple[Part, ...]:
-        shutil.rmtree(self._memory, ignore_errors=True)
+        for path in glob.glob(f"{MEMORY}/{self._secrets_prefix}*"):
+            with contextlib.suppress(OSError):
+                if os.lstat(path).st_uid == os.geteuid():
+                    shutil.rmtree(path)
         with as_port_error("recover builds"):
             await trio.to_thread.run_sync(recover_parts, self._places, limiter=self._limiter)
         return await self.parts()
