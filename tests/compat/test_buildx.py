@@ -295,6 +295,7 @@ RUN test ! /a -ef /b && stat -c %h /a > /count
 """})  # fmt: skip
     (tmp_path / "pair/y").hardlink_to(tmp_path / "pair/x")
     build(engine, tmp_path, "-t", "counted")
+    assert Path(engine.json("/images/counted/json")["GraphDriver"]["Data"]["UpperDir"]).is_symlink()
     container = engine.out("run", "-d", "counted", "sleep", "1000")
     assert engine.out("exec", container, "stat", "-c", "%h", "/a", "/count", "/x").split() == ["1", "1", "2"]
     engine.cli("builder", "prune", "-af")

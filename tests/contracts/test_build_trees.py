@@ -5,8 +5,9 @@ from __future__ import annotations
 import io
 import os
 import shutil
+import stat
 import tarfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -252,3 +253,24 @@ async def test_no_user_can_prepare_the_directory_of_secrets(trees: LinuxBuildTre
         assert not folder.exists()
     finally:
         guessed.rmdir()
+
+
+SMUGGLED: dict[str, Callable[[Path], object]] = {
+    "nothing": lambda root: None,
+    "whiteout": lambda root: (root / ".wh.group").touch(),
+    "socket": lambda root: os.mknod(root / "s", stat.S_IFSOCK),
+    "xattr": lambda root: os.setxattr(root / "f", "trusted.other", b"1"),
+    "xattr of the root": lambda root: os.setxattr(root, "user.other", b"1"),
+    "mode of the root": lambda root: root.chmod(0o777),
+}
+
+
+@pytest.mark.parametrize("what", SMUGGLED)
+async def test_a_layer_has_only_what_its_digest_covers(
+    storage: LinuxStorage, trees: LinuxBuildTrees, what: str
+) -> None:
+    """Otherwise a Dockerfile could change the layer of an image that is built or pulled later."""
+    await trees.write(BASE, {"f": b"text"})
+    SMUGGLED[what](where(storage, BASE))
+    layer = await trees.store(BASE, await trees.pack(BASE, unclaimed), None)
+    assert where(storage, BASE).samefile(*storage.layers.lowers((layer.chain_id,))) == (what == "nothing")

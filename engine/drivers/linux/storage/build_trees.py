@@ -52,7 +52,7 @@ from engine.errors import Fault, PortError
 
 MEMORY = "/dev/shm"
 """A file system without a disk, which every host has."""
-_LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "size"
+_LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "exact-size"
 
 
 class LinuxBuildTrees:
@@ -276,7 +276,7 @@ class LinuxBuildTrees:
 
     async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
         """The layer borrows the part's directory. It is unpacked from the blob instead if another layer has done so, or
-        if the size of the files is unknown, as for a restored part."""
+        unless the part is exactly what the blob says: other images with the same digest get this layer too."""
         chain_id = chain_id_of(parent, imported.diff_id)
         known = await self._layers.lookup(chain_id)
         if known is not None:
@@ -284,11 +284,13 @@ class LinuxBuildTrees:
         with as_port_error("store layer"):
             directory = self._places.new_temporary("layer")
             size = b""
-            with contextlib.suppress(FileNotFoundError):  # only `pack` notes it
+            with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
                 size = _read_note(f"{self._places.built(part)}/{_SIZE}")
         try:
             with as_port_error("store layer"):
-                is_lent = size.isdigit() and lend(self._places, part, chain_id, directory)
+                below = self._layers.lowers((parent,) if parent else ())
+                is_exact = size.isdigit() and _root_of(self.directories((part,))) == _root_of(below)
+                is_lent = is_exact and lend(self._places, part, chain_id, directory)
             if not is_lent:
                 return await self._layers.unpack(
                     imported.blob.digest, imported.blob.media_type, imported.diff_id, parent
@@ -355,7 +357,8 @@ class LinuxBuildTrees:
         blob = Descriptor(media_type=LAYER_TAR, digest=digest, size=found["size"])
         imported = ImportedLayer(diff_id=DiffID(digest), blob=blob)
         with as_port_error("store layer"):
-            _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % found["content"])
+            if found["exact"]:
+                _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % found["content"])
             _write_note(noted, msgspec.json.encode(imported))
         return imported
 
@@ -398,10 +401,10 @@ class LinuxBuildTrees:
         self._spreading.make(directory, DIRECTORY_MODE)
         os.mkdir(f"{directory}/work", 0o700)
         os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
-        found = os.stat(lowers[0]) if lowers else None
-        os.chmod(f"{directory}/diff", stat.S_IMODE(found.st_mode) if found else LAYER_ROOT_MODE)
-        if found is not None:
-            os.chown(f"{directory}/diff", found.st_uid, found.st_gid)
+        mode, uid, gid = _root_of(lowers)
+        os.chmod(f"{directory}/diff", mode)
+        if lowers:
+            os.chown(f"{directory}/diff", uid, gid)
         return directory
 
     @contextlib.asynccontextmanager
@@ -454,6 +457,14 @@ class LinuxBuildTrees:
                 os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
                 os.mkdir(place, 0o700)
         return place
+
+
+def _root_of(lowers: Sequence[str]) -> tuple[int, int, int]:
+    """Return permissions, uid and gid of a tree's root, which no blob contains."""
+    if not lowers:
+        return LAYER_ROOT_MODE, 0, 0
+    found = os.stat(lowers[0])
+    return stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid
 
 
 def _described(action: FileAction) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.xattrs import is_private
@@ -91,6 +91,8 @@ class TreeWriter:
         self._waiting = bytearray()
         self._links = Table()
         self.content_bytes = 0
+        self.is_exact = True
+        """Whether the archive has all entries and attributes of the files."""
 
     def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:
         """Add `source` as `name`, and everything below it, sorted by name. Files that vanish meanwhile are omitted."""
@@ -105,12 +107,11 @@ class TreeWriter:
             with left_out():
                 self.tree(path, below)
 
-    def entry(
-        self, source: bytes, name: bytes, found: os.stat_result, *, keep_xattr: Callable[[bytes], bool] | None = None
-    ) -> None:
+    def entry(self, source: bytes, name: bytes, found: os.stat_result) -> None:
         """Add one entry without its contents below."""
         kind = _KINDS.get(stat.S_IFMT(found.st_mode))
         if kind is None:
+            self.is_exact = False
             return  # tar has no format for sockets
         if kind == b"5":
             name = name.rstrip(b"/") + b"/"
@@ -129,7 +130,7 @@ class TreeWriter:
                     mtime_s=self.time_of(found),
                     link=first if first is not None else os.readlink(source) if kind == b"2" else b"",
                     device=(os.major(found.st_rdev), os.minor(found.st_rdev)) if kind in b"34" else (0, 0),
-                    xattrs=_xattrs(source, keep_xattr or _portable) if first is None else None,
+                    xattrs=self.xattrs_of(source) if first is None else None,
                 )
             )
             if first is None and found.st_nlink > 1 and kind != b"5":
@@ -139,6 +140,22 @@ class TreeWriter:
         finally:
             if fd >= 0:
                 os.close(fd)
+
+    def xattrs_of(self, source: bytes) -> dict[bytes, bytes]:
+        """Return those that archives keep."""
+        try:
+            names = os.listxattr(source, follow_symlinks=False)
+        except OSError:
+            return {}  # a file system without xattrs
+        kept = {}
+        for name in map(os.fsencode, names):
+            if is_private(name):
+                continue
+            if name == b"security.capability" or name.startswith(b"user."):
+                kept[name] = os.getxattr(source, name, follow_symlinks=False)
+            else:
+                self.is_exact = False
+        return kept
 
     def time_of(self, found: os.stat_result) -> int:
         """Return the time of a file's entry, in seconds."""
@@ -183,20 +200,6 @@ class TreeWriter:
             self._put(part)
             left -= len(part)
         self._put(padding(size))
-
-
-def _portable(name: bytes) -> bool:
-    return name == b"security.capability" or (name.startswith(b"user.") and not is_private(name))
-
-
-def _xattrs(source: bytes, keep: Callable[[bytes], bool]) -> dict[bytes, bytes] | None:
-    try:
-        names = os.listxattr(source, follow_symlinks=False)
-    except OSError:
-        return None  # a file system without xattrs
-    return {
-        os.fsencode(name): os.getxattr(source, name, follow_symlinks=False) for name in names if keep(os.fsencode(name))
-    } or None
 
 
 def _block(

@@ -42,8 +42,9 @@ def changes(fields: DiffFields) -> list[tuple[str, int]]:
 
 
 def diff_archive(fields: DiffFields) -> dict[str, Any]:
-    """Write the changes as a layer and return {digest, size, content: the bytes of its files}. fields: as in
-    `changes`, and destination. The file is synced, because it becomes a blob by a rename."""
+    """Write the changes as a layer and return {digest, size, content: the bytes of its files, exact: whether unpacking
+    gives the same tree}. fields: as in `changes`, and destination.
+    The file is synced, because it becomes a blob by a rename."""
     with open(fields["destination"], "xb+") as file:
         follower = _Follower(file.fileno())
         writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
@@ -52,12 +53,19 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
         else:
             os.chdir(fields["upper"])  # see `changes`
             _archive(writer, b".", b"")
+            if writer.xattrs_of(b"."):  # the root has no entry
+                writer.is_exact = False
         writer.finish()
         follower.is_written.set()
         os.fchmod(file.fileno(), 0o644)
         os.fsync(file.fileno())
         digest = follower.digest()
-        return {"digest": f"sha256:{digest}", "size": os.fstat(file.fileno()).st_size, "content": writer.content_bytes}
+        return {
+            "digest": f"sha256:{digest}",
+            "size": os.fstat(file.fileno()).st_size,
+            "content": writer.content_bytes,
+            "exact": writer.is_exact,
+        }
 
 
 class _Follower:
@@ -130,6 +138,9 @@ def _archive(writer: TreeWriter, directory: bytes, name: bytes) -> None:
     for child in sorted_names(directory):
         with left_out():
             _archive_child(writer, directory + b"/" + child, name, child)
+            if not child.startswith(WHITEOUT_PREFIX):
+                continue
+        writer.is_exact = False  # it was left out, or its name will be read as a whiteout
 
 
 def _archive_child(writer: TreeWriter, here: bytes, name: bytes, child: bytes) -> None:
