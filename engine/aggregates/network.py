@@ -403,8 +403,9 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         address = next_address(pool, taken, wanted, state.cursors.get(pool.subnet, ""))
         endpoint = addressed(endpoint, state.settings, pool, address, int(pool.subnet.partition("/")[2]))
     if state.settings.driver_record.own_mac:
-        mac = command.mac_address or mac_address(endpoint.ipv4_address, command.seed)
-        endpoint = replace(endpoint, mac_address=mac)
+        only_six_is_fixed = command.ipv6_address and not command.address
+        lasting = endpoint.ipv6_address if only_six_is_fixed else endpoint.ipv4_address
+        endpoint = replace(endpoint, mac_address=command.mac_address or mac_address(lasting, command.seed))
     return (EndpointAllocated(endpoint=endpoint),)
 
 

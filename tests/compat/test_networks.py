@@ -244,3 +244,31 @@ def test_a_request_may_name_one_network_by_its_id_and_by_its_name(engine: Engine
     engine.post("/containers/web/start")
     (joined,) = engine.json("/containers/web/json")["NetworkSettings"]["Networks"].values()
     assert (joined["IPAddress"], joined["MacAddress"]) == ("172.30.0.2", "02:42:ac:11:00:42")
+
+
+def test_each_address_family_has_a_default_route(engine: Engine) -> None:
+    """NET-22."""
+    engine.cli("network", "create", "--subnet", "10.71.0.0/24", "a")
+    for name in ("b", "c"):
+        engine.cli("network", "create", "--ipv6", "--subnet", f"fd71:{name}::/64", name)
+
+    def gateways() -> list[str]:
+        routes = engine.out("exec", "web", "sh", "-c", "ip route; ip -6 route").splitlines()
+        return [route.split()[2] for route in routes if route.startswith("default")]
+
+    serve(engine, "web", "--network", "a", "--network", "c")
+    assert gateways() == ["10.71.0.1", "fd71:c::1"]
+    engine.cli("network", "connect", "b", "web")
+    assert gateways() == ["10.71.0.1", "fd71:b::1"]
+    engine.cli("network", "disconnect", "b", "web")
+    assert gateways() == ["10.71.0.1", "fd71:c::1"]
+
+
+def test_neighbours_reach_a_fixed_ipv6_address_at_once_in_its_next_container(engine: Engine) -> None:
+    engine.cli("network", "create", "--ipv6", "--subnet", "fd72::/64", "six")
+    serve(engine, "client", "--network", "six")
+    serve(engine, "old", "--network", "six", "--ip6", "fd72::9")
+    engine.cli("exec", "client", "ping", "-c", "1", "fd72::9")
+    engine.cli("rm", "-f", "old")
+    serve(engine, "new", "--network", "six", "--ip6", "fd72::9")
+    engine.cli("exec", "client", "ping", "-c", "1", "fd72::9")

@@ -262,10 +262,12 @@ def _address_errors(text: str, subnet: IPNetwork) -> list[str]:
     return [] if address in subnet else [f"parent subnet {subnet} doesn't contain this address"]
 
 
-def mac_address(ipv4_address: str, seed: bytes) -> str:
-    """Return a locally administered unicast address 02:42:... from the IPv4 address, so that the same address keeps the
-    same MAC; without IPv4, from the first four bytes of `seed`."""
-    tail = ipaddress.IPv4Address(ipv4_address).packed if ipv4_address else seed[:4]
+def mac_address(address: str, seed: bytes) -> str:
+    """Return a locally administered unicast address from an IP address, so that the same address keeps the same MAC
+    and the caches of neighbours stay right; without one, from the first four bytes of `seed`."""
+    if ":" in address:
+        return (b"\x06" + hashlib.sha256(address.encode()).digest()[:5]).hex(":")
+    tail = ipaddress.IPv4Address(address).packed if address else seed[:4]
     if len(tail) != 4:
         raise ValueError("a MAC address needs four bytes of seed")
     return ":".join(f"{byte:02x}" for byte in b"\x02\x42" + tail)

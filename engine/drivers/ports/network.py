@@ -48,6 +48,8 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
     endpoint: Endpoint
     interface: str
     default_route: bool
+    second_gateway: str = ""
+    """The default gateway of the address family that the endpoint with `default_route` lacks."""
     endpoint_name: str = ""
     ports: tuple[PublishedPort, ...] = ()
     fixed: bool = False

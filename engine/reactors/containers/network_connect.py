@@ -127,11 +127,12 @@ class NetworkConnections:
         staying = [endpoint for endpoint in state.endpoints if endpoint.network_id != left]
         requests = [attachment for attachment in state.networks if attachment.network_id != left]
         planned = joins(staying, requests, (), self._context.views.networks)
-        gateway = next((join for join in planned if join.default_route), None)
-        if gateway is None or not state.pid:
+        gateways = [join for join in planned if join.default_route or join.second_gateway]
+        if not gateways or not state.pid:
             return
         async with self._namespace(state) as netns_fd:
-            await self._sandboxes.route(state.container_id, netns_fd, gateway)
+            for gateway in gateways:
+                await self._sandboxes.route(state.container_id, netns_fd, gateway)
 
     async def leave(self, effect: effects.LeaveNetwork, correlation: str) -> None:
         state = self._context.container(effect.container_id)
@@ -141,7 +142,7 @@ class NetworkConnections:
             if join.endpoint.network_id == effect.network_id
         ]
         await self._sandboxes.leave(effect.container_id, leaving, sandbox_gone=False)
-        if any(join.default_route for join in leaving):
+        if any(join.default_route or join.second_gateway for join in leaving):
             try:
                 await self._move_default_route(state, effect.network_id)
             except PortError as error:

@@ -61,6 +61,7 @@ def joins(
         if network is not None and network.settings.driver_record.has_interfaces:
             found.append((endpoint, network))
     gateway = _gateway(found, requests)
+    second = _second_gateways(found, requests, gateway)
     wished = [_options(network, requests) for _, network in found]
     named = _interfaces(found, [endpoint_options.interface_name(each) for each in wished])
     return tuple(
@@ -72,6 +73,7 @@ def joins(
             fixed=bool(endpoint_options.interface_name(options)),
             sysctls=endpoint_options.sysctls(options),
             default_route=endpoint.endpoint_id == gateway,
+            second_gateway=second.get(endpoint.endpoint_id, ""),
             ports=ports if endpoint.endpoint_id == (carrier or gateway) else (),
         )
         for (endpoint, network), options, interface in zip(found, wished, named, strict=True)
@@ -133,6 +135,21 @@ def _gateway(found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, 
     pairs = [(requests.get(network.network_id) or NO_WISH, network) for network in outward]
     network = carrier(pairs)
     return next((endpoint.endpoint_id for endpoint, each in found if each is network), "")
+
+
+def _second_gateways(
+    found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment], first: str
+) -> dict[str, str]:
+    """If the endpoint with the default route lacks an address family, return the gateway of the next best endpoint that
+    has it, by that endpoint's id."""
+    for family in (
+        {endpoint.endpoint_id: endpoint.ipv4_gateway for endpoint, _ in found if endpoint.ipv4_address},
+        {endpoint.endpoint_id: endpoint.ipv6_gateway for endpoint, _ in found if endpoint.ipv6_address},
+    ):
+        if family and first not in family:
+            best = _gateway([each for each in found if family.get(each[0].endpoint_id)], requests)
+            return {key: address for key, address in family.items() if key == best}
+    return {}
 
 
 def needs_gateway(planned: Sequence[Join]) -> bool:

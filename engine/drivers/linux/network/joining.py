@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 
 from engine.aggregates.values.bridge_options import ROUTED
-from engine.aggregates.values.endpoints import Endpoint, PublishedPort
+from engine.aggregates.values.endpoints import PublishedPort
 from engine.aggregates.values.network_drivers import BRIDGED
 from engine.drivers.linux.network import links, networks
 from engine.drivers.linux.network.nft_elements import Publication
@@ -118,10 +118,13 @@ def configuration(join: Join, index: int) -> list[bytes]:
     for route in sorted(endpoint.routes, key=lambda route: bool(route.next_hop)):
         if not route.is_default:
             requests.append(links.new_route(index, route.destination, route.next_hop))
-    return requests + (default_routes(endpoint, index) if join.default_route else [])
+    return requests + (default_routes(join, index) if join.default_route or join.second_gateway else [])
 
 
-def default_routes(endpoint: Endpoint, index: int) -> list[bytes]:
+def default_routes(join: Join, index: int) -> list[bytes]:
+    if join.second_gateway:
+        return [links.default_route(index, join.second_gateway)]
+    endpoint = join.endpoint
     gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway)
     return [
         *(links.new_route(index, route.destination, route.next_hop) for route in endpoint.routes if route.is_default),

@@ -373,7 +373,7 @@ class LinuxSandboxes:
             if link is None:
                 raise PortError("route", f"{endpoint.endpoint_id} is not in the sandbox", fault=Fault.NOT_FOUND)
             try:
-                netlink.transact(inside, default_routes(endpoint, link.index))
+                netlink.transact(inside, default_routes(join, link.index))
             except OSError as error:
                 raise _join_failed(error) from error
 
