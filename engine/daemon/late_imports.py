@@ -47,7 +47,8 @@ RARELY_USED = {
     "importlib.metadata": "version entry_points",
     "multiprocessing.synchronize": "Event",
     "h2.events": "",
-    "pdb": "",
+    **dict.fromkeys(("code", "difflib", "idna", "mimetypes", "pdb", "tomllib"), ""),
+    "pprint": "pformat",
     "logging.config": "dictConfig fileConfig",
     "urllib.request": "Request",
 }

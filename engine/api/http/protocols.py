@@ -12,11 +12,11 @@ Differences from hypercorn:
 
 from __future__ import annotations
 
-import http.client
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from http import HTTPStatus
 from typing import Any, Protocol, cast
 
 import h11
@@ -40,6 +40,7 @@ from engine.api.http.errors import log_interruption
 from engine.api.http.repeats import REQUEST_BYTES_MAX, Render, Repeats, http_date
 from engine.errors import Fault, PortError
 
+_REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _ABSOLUTE = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
 _ANNOUNCING = frozenset({b"content-length", b"transfer-encoding", b"expect", b"upgrade"})
 """Headers that announce a body or another protocol."""
@@ -326,7 +327,7 @@ class EngineProtocol(H11Protocol):
             fields.append((b"connection", b"close"))
         # Capitalised as by Go, because scripts grep for that
         headers = [(name.title(), value) for name, value in fields]
-        reason = http.client.responses.get(event.status_code, "").encode()
+        reason = _REASONS.get(event.status_code, b"")
         head = self._encode(h11.Response(status_code=event.status_code, headers=headers, reason=reason))
         if self._offered is not None and event.status_code == 200 and self.connection.their_state is h11.DONE:
             request, render, has_body = self._offered
