@@ -14,8 +14,9 @@ PACKAGES := python3-venv busybox-static nftables libnftables1 iproute2 procps ti
 demo: setup
 	@$(BIN)/python scripts/demo.py
 
+# Three workers for two processors, because tests with real engines often wait.
 test: setup tools check
-	$(BIN)/python -m pytest -n 2 --dist loadfile
+	$(BIN)/python -m pytest -n 3 --dist loadfile
 
 # The tests that need no root.
 .PHONY: quick
