@@ -163,6 +163,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     leaving: bool = False
     has_left: bool = False
     """With leaving: it has left the cluster, so its tasks need not wait for its return."""
+    managers: tuple[str, ...] = ()
+    """The addresses that the node has on its disk."""
 
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):

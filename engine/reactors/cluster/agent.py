@@ -68,6 +68,8 @@ class Agent:
         self._tried_at: dict[str, float] = {}
         """When each address was last tried since the last orders. The next attempt takes the oldest."""
         self._leader = ""
+        self._reported: tuple[str, ...] = ()
+        """The managers in the last report."""
         self.admitted = trio.Event()
         """Set when the first orders since the node's start have arrived."""
         self._leaving = trio.Event()
@@ -137,7 +139,8 @@ class Agent:
     def _state(self) -> Report:
         identity = self.identity
         request = certificates.request_of(identity.keys.node) if identity.is_due else b""
-        return Report(replace(self._describe(), trust=identity.trust), self._address, request)
+        self._reported = self._context.application.state(MEMBERSHIP, SELF).managers
+        return Report(replace(self._describe(), trust=identity.trust), self._address, request, managers=self._reported)
 
     async def _obey(self, frames: Frames) -> None:
         while True:
@@ -160,3 +163,5 @@ class Agent:
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate, orders.retired)
             self.admitted.set()
+            if orders.managers != self._reported:
+                self.report_now()

@@ -44,6 +44,8 @@ class LeaderDuties:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
         self.term = 0
+        self._announced = 0, 0
+        """The term and the version of this node for whose demotion the workers have had time."""
 
     async def run(self) -> None:
         """Run until cancelled: start the duties whenever this manager becomes the leader, and stop them when it no
@@ -151,6 +153,9 @@ class LeaderDuties:
                 await log.promote(peer)
         elif not node.peer:
             return Step.NOTHING
+        elif peer == log.id and self._announced != (self.term, node.version):
+            await self._manager.sessions.until_others_are_known()
+            self._announced = self.term, node.version
         elif peer in configuration.members:
             await log.remove(peer)
         else:

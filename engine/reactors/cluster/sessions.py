@@ -47,6 +47,8 @@ class Sessions:
         self._newest: dict[NodeID, _Session] = {}
         self._addresses: tuple[int, tuple[str, ...]] = 0, ()
         self._heard: dict[NodeID, float] = {}
+        self._known: dict[NodeID, tuple[str, ...]] = {}
+        """By node, the managers that it has reported to know."""
         self._last_warning = ""
         self._refilled_at: dict[NodeID, float] = {}
 
@@ -131,6 +133,7 @@ class Sessions:
     async def take(self, node_id: NodeID, report: Report) -> bool:
         """Return whether the session is over."""
         self._heard[node_id] = trio.current_time()
+        self._known[node_id] = tuple(each for each in self._manager_addresses() if each in report.managers)
         at = self._manager.now_ns()
         if not self._manager.log.node.may_decide:
             return True
@@ -161,6 +164,17 @@ class Sessions:
             await self._manager.duties.execute(command, correlation="session")
 
     # -- all of them ---------------------------------------------------------------------------------------------------
+
+    async def until_others_are_known(self) -> None:
+        """Wait until each ready worker has stored the address of another manager, for three periods at most."""
+        manager = self._manager
+        with trio.move_on_after(MISSED_MAX * self.period_s):
+            while True:
+                others = {node.manager_address for node in manager.views.nodes if node.peer not in (0, manager.log.id)}
+                workers = (node for node in manager.views.nodes if not node.peer and node.status is NodeStatus.READY)
+                if all(others.intersection(self._known.get(node.id, ())) for node in workers):
+                    return
+                await trio.sleep(PERIOD_S_MIN)
 
     async def follow(self) -> None:
         """While this manager is the leader, send orders when they change. All sessions end with the call."""

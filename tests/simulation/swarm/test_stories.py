@@ -291,3 +291,16 @@ async def test_a_leader_whose_host_is_silent_is_down_before_its_heartbeats_are_m
     first.cut_power()
     await trio.sleep(4.5)
     assert [node["ID"] for node in await must(second, "GET", "/nodes") if node["Status"]["State"] == "down"] == [lost]
+
+
+@given(1, workers=1, others=1)
+async def test_a_worker_that_restarts_while_its_only_manager_is_replaced_finds_the_new_one(swarm: Swarm) -> None:
+    old, worker, new = swarm.hosts
+    worker.stay_down()
+    await swarm.join(new, "Manager", old)
+    await swarm.come_to_rest(worker)
+    await swarm.set_role(old.status.node_id, "worker", old)
+    await trio.sleep(3)
+    worker.heal()
+    await swarm.come_to_rest()
+    assert swarm.leader is new
