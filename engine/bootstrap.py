@@ -402,7 +402,7 @@ def _roots_held(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
     """See roots.held. Raises ConfigError."""
     group = id_map.root[1] if id_map is not None else 0
     others = (config.pidfile, *(split_host(host)[1] for host in config.hosts))
-    with roots.held(config.data_root, config.exec_root, remapped_group=group, others=others):
+    with roots.held(config.data_root, config.exec_root, remapped_group=group, rootless=config.rootless, others=others):
         if id_map is not None:
             major, minor = os.uname().release.split(".")[:2]
             user_namespaces.check_host(config.data_root, id_map, (int(major), int(minor)))

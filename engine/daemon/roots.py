@@ -58,7 +58,9 @@ _ENGINE_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @contextlib.contextmanager
-def held(data_root: str, exec_root: str, *, remapped_group: int = 0, others: Sequence[str] = ()) -> Iterator[None]:
+def held(
+    data_root: str, exec_root: str, *, remapped_group: int = 0, rootless: bool = False, others: Sequence[str] = ()
+) -> Iterator[None]:
     """Create both roots if necessary, check that they are the engine's, restrict their permissions, and lock them until
     the block ends.
 
@@ -79,7 +81,8 @@ def held(data_root: str, exec_root: str, *, remapped_group: int = 0, others: Seq
             (data_root, "lock", DATA_ROOT_MODE, group),
             (exec_root, "engine.lock", EXEC_ROOT_MODE, 0),
         ):
-            _make(root, mode, owners)
+            # Without root, group 0 is the user's own, which other users may share.
+            _make(root, mode & stat.S_IRWXU if rootless else mode, owners)
             stack.callback(os.close, _locked(root, name))
         for name, mode in FOLDER_MODES.items():
             if os.path.isdir(f"{data_root}/{name}"):

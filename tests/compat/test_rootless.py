@@ -70,6 +70,10 @@ def test_an_ordinary_user_publishes_a_port(own: RootlessEngine) -> None:
     assert "172.19.0." in own.out("run", "--rm", "--network", "shop", "busybox", "nslookup", "-type=a", "web.")
 
 
+def test_the_group_of_the_user_cannot_enter_the_roots(own: RootlessEngine) -> None:
+    assert [root.stat().st_mode & 0o077 for root in (own.data_root, own.exec_root)] == [0, 0]
+
+
 def test_the_log_names_the_user_and_the_tools_find_it(own: RootlessEngine) -> None:
     create = f"import docker; docker.APIClient({own.host!r}).create_volume('hers')"
     assert own.run(own.python, "-c", create).stderr == ""
