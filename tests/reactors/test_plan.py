@@ -11,19 +11,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from engine.aggregates.container.commands import ReportVolumesFilled
+from engine.aggregates.container.commands import CheckpointContainer, ReportCheckpointed, ReportVolumesFilled
 from engine.aggregates.container.decide import DECIDER
 from engine.aggregates.container.lifecycle import ALIVE, Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command, Rejected
+from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.mounts import MountPoint
 from engine.reactors.containers import plan as effects
 from engine.reactors.containers.plan import Effect, plan
 from tests.aggregates.container import lives
 
+CHECKPOINT = Checkpoint(name="first")
 WISHES: tuple[Command, ...] = (
     lives.START, lives.RESTART, lives.stop(), lives.kill(), lives.kill(15), lives.kill(1), lives.PAUSE, lives.UNPAUSE,
     lives.RENAME, lives.UPDATE, lives.CONNECT, lives.DISCONNECT, lives.remove(), lives.remove(force=True), lives.HEALTH,
+    *(CheckpointContainer(container_id=lives.ID, checkpoint=CHECKPOINT, exits=exits) for exits in (False, True)),
 )  # fmt: skip
 REPORTS = (
     "filled",
@@ -40,6 +43,8 @@ REPORTS = (
     "gone",
     "updated",
     "not updated",
+    "saved",
+    "not saved",
 )
 UNSETTLED = frozenset(Status) - {
     Status.ABSENT, Status.CREATED, Status.RUNNING, Status.PAUSED, Status.EXITED, Status.REMOVED,
@@ -57,6 +62,8 @@ def report(word: str, state: ContainerState) -> Command:
         "connected": lives.CONNECTED, "not connected": lives.CONNECT_FAILED, "left": lives.DISCONNECTED,
         "gone": lives.REPORT_REMOVED, "updated": replace(lives.REPORT_UPDATED, update=state.updates),
         "not updated": replace(lives.REPORT_UPDATE_FAILED, update=state.updates),
+        "saved": ReportCheckpointed(container_id=lives.ID, checkpoint=CHECKPOINT),
+        "not saved": ReportCheckpointed(container_id=lives.ID, checkpoint=CHECKPOINT, error="criu failed"),
     }[word]  # fmt: skip
 
 
@@ -112,7 +119,7 @@ def test_a_plan_is_total_and_asks_for_nothing_twice(states: list[ContainerState]
 def test_what_is_settled_asks_for_nothing_and_what_is_not_asks_for_something(states: list[ContainerState]) -> None:
     for state in states:
         waits = state.kill_signal or state.stop is not None or state.connecting or state.disconnecting or state.updating
-        if state.status in UNSETTLED or state.filling:
+        if state.status in UNSETTLED or state.filling or state.checkpointing:
             assert plan(state), state
         elif state.status not in ALIVE or not waits:
             assert not plan(state), state
@@ -128,6 +135,7 @@ OUTCOMES: dict[type[Effect], tuple[str, ...]] = {
     effects.Update: ("updated", "not updated", "exited"),
     effects.JoinNetwork: ("connected", "not connected", "exited"),
     effects.LeaveNetwork: ("left", "exited"),
+    effects.Save: ("saved", "not saved"),
     effects.Remove: ("gone",),
 }
 

@@ -210,8 +210,10 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, freeze_failures=failures, freeze_error=event.error, frozen_by_commit=False)
         case e.ContainerUnpauseRequested():
             return replace(state, frozen_by_commit=False)
-        case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerUnpaused() | e.ContainerRemoved():
+        case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerUnpaused():
             return state
+        case e.ContainerRemoved():
+            return replace(state, checkpointing=None)
         case e.ContainerOutOfMemory():
             return replace(state, ooms=event.count, oom_killed=True)
         case e.ContainerExited():
