@@ -215,7 +215,9 @@ class Application:
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
-    async def execute(self, *commands: Command, cause: Cause, term: int | None = None) -> Committed:
+    async def execute(
+        self, *commands: Command, cause: Cause, term: int | None = None, segments: Sequence[SegmentEntry] = ()
+    ) -> Committed:
         """Decide all commands in order, and append their events as one transaction, or none of them.
 
         Returns when the events are on disk and in all projections. Raises Rejected if a rule refuses a command, and
@@ -223,12 +225,8 @@ class Application:
         depends on are on disk when it is raised, so that the client sees the reason. Cancelling a waiting caller does
         not undo the decision.
         term: in a cluster's log, decide only while this node leads in that term.
+        segments: entries of the archive's manifest, for the same transaction.
         """
-        return await self._execute(commands, cause, term)
-
-    async def _execute(
-        self, commands: Sequence[Command], cause: Cause, term: int | None, segments: Sequence[SegmentEntry] = ()
-    ) -> Committed:
         if self._writer.full:
             await self._writer.wait_for_room()
         call = await self._decide_durably(commands, cause, term)
@@ -343,7 +341,7 @@ class Application:
             raise PortError("seal history", "the log is being closed")
         archive = self.archive
         wanted = records.records(archive.segments, segments, recorded=archive.recorded)
-        await self._execute(wanted, _KEEPER, None, segments)
+        await self.execute(*wanted, cause=_KEEPER, segments=segments)
 
     async def delete_sealed_rows(self) -> bool:
         """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises PortError."""

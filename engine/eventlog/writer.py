@@ -96,7 +96,7 @@ class GroupWriter:
 
     @property
     def full(self) -> bool:
-        return len(self._queue) >= self._calls_max or 0 < self._bytes_max <= self._queue.size
+        return len(self._queue.calls) >= self._calls_max or 0 < self._bytes_max <= self._queue.size
 
     async def wait_for_room(self) -> None:
         while self.full:
