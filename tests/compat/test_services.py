@@ -63,7 +63,8 @@ def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> No
     assert node.out("service", "ls", "--format", "{{.Name}} {{.Replicas}}") == "web 2/2"
     assert len(node.out("service", "ps", "-q", "-f", "desired-state=shutdown", "web").split()) == 4
     assert "VERSION=one-of-a-kind" in node.out("service", "inspect", "--pretty", "web")
-    assert "replicas.new=2" in node.out("events", "--since", "1", "--until", "0s", "-f", "type=service")
+    events = ("events", "--since", "1", "--until", "0s", "-f", "type=service")  # The CLI rounds `0s` down to a second.
+    node.wait_for(lambda: "replicas.new=2" in node.out(*events))
     assert not any(b"one-of-a-kind" in file.read_bytes() for file in node.data_root.glob("**/*.db*"))
 
 
