@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 FOUND = {
+    17000718: "a repair that fails once during the recovery",
+    17000874: "a slow disconnect that releases the address of the next run",
     147: "a sweep that a build asks for while another sweep runs",
     5: "the undoing of a start that is refused itself",
     44: "a volume that is made behind its removal",

@@ -63,6 +63,8 @@ class NetworkConnections:
                 await self._sandboxes.leave(effect.container_id, plugged, sandbox_gone=False)
                 with suppress(PortError):  # The endpoint may have taken the default route already.
                     await self._move_default_route(state, network_id)
+            if self._was_restarted(state):
+                return
             await self._context.report(
                 NAME,
                 correlation,
@@ -88,6 +90,10 @@ class NetworkConnections:
             logger.warning(
                 "cannot close the ports of a removed link of %s before it ends: %s", state.name, error.message
             )
+
+    def _was_restarted(self, state: ContainerState) -> bool:
+        """If so, the exit has released the endpoint. Releasing it now would take the next run's address away."""
+        return self._context.newest(state.container_id).run != state.run
 
     def _endpoint(self, effect: effects.JoinNetwork) -> Endpoint:
         network = self._context.application.state(NETWORK, effect.network_id)
@@ -136,6 +142,8 @@ class NetworkConnections:
 
     async def leave(self, effect: effects.LeaveNetwork, correlation: str) -> None:
         state = self._context.container(effect.container_id)
+        if effect.network_id not in state.disconnecting:
+            return
         leaving = [
             join
             for join in joins_of(state, self._context.views.networks)
@@ -148,6 +156,8 @@ class NetworkConnections:
             except PortError as error:
                 # The container may have changed its routes itself, which must not prevent the disconnect.
                 logger.warning("container %s has no default route: %s", state.container_id, error.message)
+        if self._was_restarted(state):
+            return
         with trio.CancelScope(shield=True):
             await self._context.report(
                 NAME,

@@ -32,6 +32,8 @@ from engine.reactors.images.removal import used
 
 logger = logging.getLogger("ishmael.drift")
 NAME = "drift"
+REPAIRS_MAX = 3
+"""Attempts at one repair. After them it waits for the next start, or for `ishmaeld doctor --repair`."""
 LOOKS_MAX = 4
 BETWEEN_LOOKS_S = 0.25
 """A change in progress is not a difference (a namespace needs some milliseconds to disappear), so a difference must be
@@ -107,11 +109,13 @@ class Drift:
         report = ReportDrift(at=self._context.clock.now_ns(), differences=tuple(differences))
         await self._context.report(NAME, "drift", report)
 
-    async def _mend_one(self, found: Found, ledger: Ledger) -> Outcome:
+    async def _mend_one(self, found: Found, ledger: Ledger, tries: int = REPAIRS_MAX) -> Outcome:
         difference = found.difference
         try:
             await found.inspector.mend(difference, ledger)
         except (PortError, OSError) as error:
+            if tries > 1:
+                return await self._mend_one(found, ledger, tries - 1)
             words = error.message if isinstance(error, PortError) else str(error)
             logger.warning("%s; it cannot be repaired: %s", difference.sentence, words)
             left = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=words)
