@@ -1,13 +1,14 @@
 """Measures services: `python -m tests.bench.bench_services [planners] [hosts] [silence] [nodes]`; as root.
 
-planners: CPU time on a cluster in memory. hosts: two real engines. silence: four. nodes: a real manager with 1,000
-workers that speak the real protocol from this process, and only take their assignments.
+planners: CPU time on a cluster in memory. hosts: two real engines. silence: four. nodes: three real managers with
+1,000 workers that speak the real protocol from this process, and only take their assignments.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
 import resource
 import socket
 import statistics
@@ -28,18 +29,17 @@ from engine.drivers.ports.peers import Credentials
 from engine.peers import certificates
 from engine.peers.frames import HEARTBEAT_S, JOIN_REPLY, ORDERS, AskToJoin, Frames, Report, SessionHello, TasksHello
 from engine.peers.secure import dial
-from engine.peers.task_frames import TO_NODE
+from engine.peers.task_frames import TO_NODE, ItemChanges
 from engine.planning.services.items import Assigned, TaskItem
 from engine.planning.services.scheduler import Candidate, Needs, SpreadTree
 from tests.bench.bench_swarm import memory, show, timed
 from tests.support.cluster_model import ModelSwarm, spec_of
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
 from tests.support.services import create, running, tasks
-from tests.support.swarm import node_id, running_hosts
+from tests.support.swarm import Hosts, node_id, running_hosts
 
 NODES = 1000
-MANAGER = ("127.0.0.1", 2377)
 
 
 def planners() -> None:
@@ -140,32 +140,38 @@ def throughput(source: str, target: str, address: str, port: int, size: int = 51
 
 def nodes() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with running_engine() as manager, standing_in(manager.name):
-        manager.cli("swarm", "init", "--advertise-addr", "127.0.0.1", "--availability", "drain")
-        trio.run(many_workers, manager)
+    with running_hosts(3) as three, standing_in(three[0].name):
+        three.make_swarm(3)
+        for engine in three.engines:
+            engine.cli("node", "update", "--availability", "drain", node_id(engine))
+        trio.run(many_workers, three)
 
 
-async def many_workers(manager: Engine) -> None:
+def cpu_s(engine: Engine) -> float:
+    return time.clock_gettime(~engine.process.pid << 3 | 2)  # as clock_getcpuclockid(3) does
+
+
+async def many_workers(three: Hosts) -> None:
+    manager, ports = three[0], [(three.address(engine), 2377) for engine in three.engines]
     swarm, network, key = manager.json("/swarm"), TlsNetwork(), certificates.new_key()
-    stranger = partial(dial, network, MANAGER, Credentials((swarm["TLSInfo"]["TrustRoot"],)))
+    stranger = partial(dial, network, ports[0], Credentials((swarm["TLSInfo"]["TrustRoot"],)))
     addresses = NodeAddresses(local="127.0.0.1", listen="0.0.0.0:2377", advertise="127.0.0.1:2377")
     request = AskToJoin(swarm["JoinTokens"]["Worker"], certificates.request_of(key), addresses, Availability.ACTIVE)
     workers: list[Worker] = []
     assigned = set[str]()
 
-    def cpu_s() -> float:
-        return time.clock_gettime(~manager.process.pid << 3 | 2)  # as clock_getcpuclockid(3) does
-
     async def at_rest(what: str, seconds: float = 2 * HEARTBEAT_S) -> None:
-        used = cpu_s()
+        before = [cpu_s(engine) for engine in three.engines]
         await trio.sleep(seconds)
-        print(f"{what}: {(cpu_s() - used) * 100 / seconds:.2f} % of a core, {memory(manager):.1f} MiB", flush=True)
+        print(f"{what} (the leader first):")
+        for engine, used in zip(three.engines, before):
+            print(f"  {(cpu_s(engine) - used) * 100 / seconds:.2f} % of a core, {memory(engine):.1f} MiB", flush=True)
 
     async def join() -> None:
         async with contextlib.aclosing((await stranger()).frames) as frames:
             await frames.send(request)
             joined = await frames.receive(JOIN_REPLY)
-        workers.append(Worker(Credentials(joined.roots, key, joined.certificate)))
+        workers.append(Worker(Credentials(joined.roots, key, joined.certificate), ports))
         await workers[-1].introduce()
 
     print(f"a manager alone: {memory(manager):.1f} MiB")
@@ -176,31 +182,31 @@ async def many_workers(manager: Engine) -> None:
                 for _ in range(20):
                     joining.start_soon(join)
         await trio.sleep(2)
-        await at_rest(f"with {NODES} nodes in its log", 3)
+        await at_rest(f"with {NODES} nodes in its log")
         manager.cli("swarm", "update", "--dispatcher-heartbeat", f"{HEARTBEAT_S}s")
         for worker in workers:
             await nursery.start(worker.keep_session)
         await at_rest("with their sessions")
-        for worker in workers:
-            await nursery.start(worker.take_assignments, assigned)
-        await at_rest("serving the assignments of all of them too")
-        began, used = time.monotonic(), cpu_s()
+        for number, worker in enumerate(workers):
+            await nursery.start(worker.take_assignments, number, assigned)
+        await at_rest("with their assignments too")
+        began, used = time.monotonic(), cpu_s(manager)
         manager.post("/services/create", msgspec.to_builtins(spec_of(replicas=1000)))
         while len(assigned) < 1000:
             await trio.sleep(0.02)
-        show(f"1000 tasks have reached their nodes (CPU {cpu_s() - used:.2f} s)", time.monotonic() - began)
+        show(f"1000 tasks have reached their nodes (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - began)
         nursery.cancel_scope.cancel()
 
 
 class Worker:
-    def __init__(self, keys: Credentials) -> None:
-        self._dial = partial(dial, TlsNetwork(), MANAGER, keys)
+    def __init__(self, keys: Credentials, managers: list[tuple[str, int]]) -> None:
+        self._dial, self._managers = partial(dial, TlsNetwork(), credentials=keys), managers
         plugins = tuple(("Log", f"driver{number}") for number in range(15))
         description = NodeDescription(hostname="worker", plugins=plugins, trust=TrustRoot(certificate=keys.roots[0]))
         self._report = msgspec.Raw(msgspec.msgpack.encode(Report(description, "127.0.0.1")))
 
     async def _open_session(self) -> Frames:
-        frames = (await self._dial()).frames
+        frames = (await self._dial(self._managers[0])).frames
         await frames.send(SessionHello())
         await frames.receive(ORDERS)
         return frames
@@ -218,9 +224,13 @@ class Worker:
             await frames.send(self._report)
             await trio.sleep((await frames.receive(ORDERS)).next_s)
 
-    async def take_assignments(self, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
-        frames = (await self._dial()).frames
-        await frames.send(TasksHello())
+    async def take_assignments(self, first: int, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
+        for turn in itertools.count(first):
+            frames = (await self._dial(self._managers[turn % len(self._managers)])).frames
+            await frames.send(TasksHello())
+            if isinstance(await frames.receive(TO_NODE), ItemChanges):
+                break
+            await frames.aclose()
         task_status.started()
         while True:
             assigned.update(Assigned((await frames.receive(TO_NODE)).items).all(TaskItem))

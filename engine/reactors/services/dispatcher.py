@@ -1,12 +1,14 @@
 """A manager's side of the connections over which nodes get their assignments and report their tasks.
 
 Any manager serves them, because assignments are a function of the log. It first confirms that it has everything that is
-committed, so a node never gets an older state than it had, and a change of leader concerns no node.
+committed, so a node never gets an older state than it had, and a change of leader concerns no node. The
+leader has the sessions of all nodes, so in a large swarm it sends workers to the other managers.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable
 
 import trio
@@ -45,6 +47,8 @@ LEADERLESS_S = 4.0
 GATHER_S = 0.005
 """The pause after each look at all nodes, in addition to the time that the look took."""
 NODES_AT_ONCE = 64
+LEADER_LINKS = 16
+"""The leader serves more nodes than this only if they come back to it."""
 GUEST_S = 0.02
 """The pause after each report of a guest, which limits how fast one node can fill the log."""
 MAIL_MAX = 256
@@ -62,10 +66,11 @@ class Dispatcher:
         self._clock = clock
         self._assignments = Assignments(views, decrypt)
         self._links: dict[NodeID, _NodeLink] = {}
+        self._sent_away: set[NodeID] = set()
 
     async def run(self) -> None:
         """Until cancelled."""
-        await until_first(self._follow, self._watch_leader, self._show_life)
+        await until_first(self._follow, self._watch_leader, self._show_life, self._relieve_leader)
 
     async def _follow(self) -> None:
         application = self._log.application
@@ -87,6 +92,26 @@ class Dispatcher:
                 if number % NODES_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
 
+    async def _relieve_leader(self) -> None:
+        """A new leader gives up its workers a few at a time, because all nodes are just connecting to it."""
+        while True:
+            await trio.sleep(QUIET_S)
+            if not self._log.node.may_decide:
+                self._sent_away.clear()
+            surplus = list(self._links)[LEADER_LINKS:]
+            for node_id in itertools.islice(filter(self._send_away, surplus), NODES_AT_ONCE):
+                self._links[node_id].end()
+
+    def _send_away(self, node_id: NodeID) -> bool:
+        """Decide whether a worker must try its next manager. Each must only once, because it may reach no other."""
+        cluster, node = self._views.cluster, self._views.nodes.get(node_id)
+        if not (self._log.node.may_decide and cluster and len(cluster.managers) > 1):
+            return False
+        if node is None or node.peer or node_id in self._sent_away:
+            return False
+        self._sent_away.add(node_id)
+        return True
+
     async def _watch_leader(self) -> None:
         while True:
             with trio.move_on_after(LEADERLESS_S) as patience:
@@ -105,6 +130,8 @@ class Dispatcher:
 
     async def serve(self, frames: Frames, node_id: NodeID) -> None:
         """Run until the node connects again, or this manager is cut off. Raises PortError."""
+        if len(self._links) >= LEADER_LINKS and self._send_away(node_id):
+            raise PortError("serve assignments", "the leader is busy: ask another manager")
         with trio.move_on_after(LEADERLESS_S) as patience:
             await self._log.read_index()
         if patience.cancelled_caught:

@@ -304,3 +304,24 @@ async def test_a_worker_that_restarts_while_its_only_manager_is_replaced_finds_t
     worker.heal()
     await swarm.come_to_rest()
     assert swarm.leader is new
+
+
+@given(3, 4)
+async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager(swarm: Swarm) -> None:
+    leader, *followers = swarm.hosts[:3]
+    *workers, lonely = swarm.hosts[3:]
+
+    def served_by(*hosts: Host) -> set[str]:
+        ids = {node_id for host in hosts for node_id in host.manager.services.dispatcher._links}
+        return {host.name for host in swarm.hosts[3:] if host.status.node_id in ids}
+
+    async def cut_from_followers(*hosts: Host) -> None:
+        swarm.switch.blocked = {frozenset((one.address, other.address)) for one in hosts for other in followers}
+        await trio.sleep(30)
+
+    await cut_from_followers(*workers, lonely)
+    assert len(served_by(leader)) == 4
+    with patch("engine.reactors.services.dispatcher.LEADER_LINKS", 0):
+        await cut_from_followers(lonely)
+        assert served_by(leader) == {lonely.name}
+        assert served_by(*followers) >= {host.name for host in workers}
