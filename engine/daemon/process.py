@@ -29,6 +29,7 @@ logger = logging.getLogger("ishmael")
 YOUNG_OBJECTS = 20_000
 """The number of new objects between two garbage collections: about two megabytes, or ten requests."""
 PRESSED_MAX = 3
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 HUGE_PAGE_BYTES, MADV_COLLAPSE = 2 << 20, 25
 HUGE_PAGES_AFTER_S, HUGE_PAGES_EVERY_S = 1.0, 600.0
 
@@ -38,9 +39,11 @@ def prepare_process() -> None:
     os.umask(0o022)
     # With shorter turns of the interpreter, a thread that decodes a log cannot block the event loop for 5 ms at a time.
     sys.setswitchinterval(0.001)
-    # Blocks of 64 KB and more come from the heap and not from mmap, because log batches would cause page faults each
-    # time.
-    ctypes.CDLL(None).mallopt(-3, 1 << 26)
+    # Large blocks come from the heap, which keeps some free room. Otherwise each batch of a log and each piece of an
+    # upload would cause page faults.
+    libc = ctypes.CDLL(None)
+    libc.mallopt(M_MMAP_THRESHOLD, 1 << 26)
+    libc.mallopt(M_TRIM_THRESHOLD, 1 << 22)
 
 
 def settle_memory() -> None:

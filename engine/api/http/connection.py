@@ -26,7 +26,7 @@ from engine.bulkhead import Bulkhead
 
 _broken = Bulkhead("a connection")
 READ_BYTES = 65536
-GATHERED_BYTES = 1 << 18
+GATHERED_BYTES = 1 << 19
 GATHERING_S = 0.002
 """How much of an upload is collected before it is passed on. Clients write 16 or 32 KiB at a time, and passing each
 part through the protocols takes as long as copying 200 KiB."""
@@ -51,7 +51,7 @@ class Connection:
         """The client has just connected, or its response has not begun."""
         self._send_lock = trio.Lock()
         self._read_scope = trio.CancelScope()
-        self._gathered = bytearray()
+        self._gathered: list[bytes] = []
         self._released: trio.Event | None = None
         self._lingering = False
         self._half_closed = False
@@ -106,18 +106,19 @@ class Connection:
 
     async def _gather(self, first: bytes) -> bytes:
         """Read more of a body, as long as it arrives without a pause."""
-        self._gathered += first
-        fd = self._stream.socket.fileno()
+        self._gathered.append(first)
+        fd, size = self._stream.socket.fileno(), len(first)
         with trio.move_on_after(GATHERING_S), suppress(ConnectionError, trio.ClosedResourceError):
-            while len(self._gathered) < GATHERED_BYTES:
+            while size < GATHERED_BYTES:
                 with suppress(BlockingIOError):
                     more = os.read(fd, GATHERED_BYTES)  # takes half the time of receive_some
                     if not more:
                         break  # the next read returns the end again
-                    self._gathered += more
+                    self._gathered.append(more)
+                    size += len(more)
                     continue
                 await trio.lowlevel.wait_readable(fd)
-        data, self._gathered = bytes(self._gathered), bytearray()
+        data, self._gathered = b"".join(self._gathered), []
         return data
 
     async def _end_of_input(self) -> None:
@@ -185,7 +186,7 @@ class Connection:
         disconnected."""
         if self._released is not None:
             raise RuntimeError("a connection can be hijacked only once")
-        early_input = self._protocols.forget_request() + bytes(self._gathered)
+        early_input = self._protocols.forget_request() + b"".join(self._gathered)
         self._released, self.unanswered = trio.Event(), False
         self._read_scope.cancel()
         if self._send_lock.locked():

@@ -31,7 +31,7 @@ class Body:
 
     def __init__(self, expected_content_length: int | None = None, max_content_length: int | None = None) -> None:
         """Has the parameters with which Quart creates bodies. Pieces have no limit for their total length."""
-        self._data = bytearray()
+        self._data: bytes | bytearray = b""
         self._complete = False
         self._arrived, self._drained = trio.Event(), trio.Event()
 
@@ -43,6 +43,8 @@ class Body:
     # -- called by the connection --------------------------------------------------------------------------------------
 
     def append(self, data: bytes) -> None:
+        if self._data and isinstance(self._data, bytes):  # A single piece is not copied.
+            self._data = bytearray(self._data)
         self._data += data
         self._arrived.set()
 
@@ -67,7 +69,7 @@ class Body:
             await self._more()
         if not self._data:
             raise StopAsyncIteration
-        data, self._data = self._data, bytearray()
+        data, self._data = self._data, b""
         self._drained.set()
         return cast(bytes, data)
 
@@ -90,7 +92,7 @@ class Body:
             seen += part
             if len(seen) > WHOLE_BODY_BYTES_MAX:
                 break
-        self._data[:0] = seen
+        self._data = seen + self._data
         return bytes(seen)
 
     async def _more(self) -> None:
