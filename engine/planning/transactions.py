@@ -22,7 +22,7 @@ from engine.aggregates.ports import ReleasePorts, ReservePorts
 from engine.aggregates.values.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.config import EndpointConfig
 from engine.aggregates.values.endpoint_options import wants_ipv6
-from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest
+from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest, PublishedPort
 from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.network_drivers import OVERLAY
@@ -71,7 +71,7 @@ def start(
         attachments.append(attachment)
         found.append((attachment, network))
         commands.append(allocate(state, attachment, network.network_id, EndpointID(endpoint_ids()), seed(6)))
-    if any(network.settings.driver_record.publishes_ports for _, network in found):
+    if any(network.settings.driver_record.publishes_ports and not network.settings.internal for _, network in found):
         commands.append(_reserve_ports(state, found, ephemeral))
     if tuple(attachments) != state.networks:
         intent = replace(intent, networks=tuple(attachments))
@@ -152,6 +152,17 @@ def other_ports(state: ContainerState, ephemeral: EphemeralRange, find_network: 
     found = [(request, network) for request, network in networks if network is not None]
     reserve = _reserve_ports(state, found, ephemeral)
     if all(request.first_port or request.routed for request in reserve.requests):
+        return ()
+    return (ReleasePorts(container_id=state.container_id), reserve)
+
+
+def ports_on(
+    state: ContainerState, network: NetworkState, held: Sequence[PublishedPort], ephemeral: EphemeralRange
+) -> tuple[Command, ...]:
+    """Reserve the ports of a running container for another network. Returns nothing if the held ones suit it, so that
+    they keep their numbers. A network's options may ask for other host addresses, or for none."""
+    reserve = _reserve_ports(state, [(NetworkAttachment(name=""), network)], ephemeral)
+    if [(it.host_ip, it.routed) for it in reserve.requests] == [(it.host_ip, not it.host_port) for it in held]:
         return ()
     return (ReleasePorts(container_id=state.container_id), reserve)
 

@@ -246,6 +246,44 @@ def test_a_request_may_name_one_network_by_its_id_and_by_its_name(engine: Engine
     assert (joined["IPAddress"], joined["MacAddress"]) == ("172.30.0.2", "02:42:ac:11:00:42")
 
 
+def test_published_ports_follow_the_default_route(engine: Engine) -> None:
+    """NET-13, NET-22."""
+    engine.cli("network", "create", "--internal", "inner")
+    engine.cli("network", "create", "best")
+    engine.cli("network", "create", "-o", "com.docker.network.bridge.host_binding_ipv4=127.0.0.2", "local")
+    serve(engine, "web", "--network", "inner", "-p", "8080:80")
+    everywhere = ["127.0.0.1", "127.0.0.2", "[::1]"]
+
+    def after(*command: str) -> list[str]:
+        engine.cli(*command, "web")
+        answering = [host for host in everywhere if fetch_locally(engine, f"http://{host}:8080/")]
+        assert bool(answering) == bool(engine.out("port", "web"))
+        return answering
+
+    assert after("inspect") == []
+    assert after("network", "connect", "bridge") == everywhere
+    assert after("network", "connect", "best") == everywhere
+    assert after("network", "disconnect", "best") == everywhere
+    assert after("network", "connect", "local") == everywhere
+    assert after("network", "disconnect", "bridge") == ["127.0.0.2"]
+    with standing_in(engine.name), socket.create_server(("127.0.0.1", 8080)):
+        assert "8080" in engine.cli("network", "connect", "best", "web", check=False).stderr
+    assert after("inspect") == ["127.0.0.2"]
+    assert after("network", "disconnect", "local") == []
+    assert after("network", "connect", "best") == everywhere
+    assert after("stop", "-t0") == []
+
+
+def test_a_default_route_of_the_container_itself_is_never_replaced(engine: Engine) -> None:
+    engine.cli("network", "create", "--internal", "--subnet", "10.72.0.0/24", "vpn")
+    serve(engine, "web", "--network", "vpn", "--cap-add", "NET_ADMIN")
+    engine.cli("exec", "web", "ip", "route", "add", "default", "via", "10.72.0.9")
+    assert "failed to set gateway: file exists" in engine.cli("network", "connect", "bridge", "web", check=False).stderr
+    assert "eth1" not in engine.out("exec", "web", "ip", "link")
+    engine.cli("exec", "web", "ip", "route", "del", "default", "via", "10.72.0.9")
+    engine.cli("network", "connect", "bridge", "web")
+
+
 def test_each_address_family_has_a_default_route(engine: Engine) -> None:
     """NET-22."""
     engine.cli("network", "create", "--subnet", "10.71.0.0/24", "a")

@@ -281,7 +281,10 @@ def _connect_outside(netns_fd: int, outside: socket.socket, unused: int) -> None
             if opened is outside:
                 netlink.transact(
                     outside,
-                    [links.default_route(link.index, HOST_ADDRESS), links.default_route(link.index, HOST_ADDRESS6)],
+                    [
+                        links.new_route(link.index, "0.0.0.0/0", HOST_ADDRESS),
+                        links.new_route(link.index, "::/0", HOST_ADDRESS6),
+                    ],
                 )
 
 

@@ -291,6 +291,14 @@ class ReportDisconnected(ContainerCommand, frozen=True, kw_only=True):
     network_id: str
 
 
+class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerPortsMoved`."""
+
+    run: int
+    carrier: str = ""
+    ports: tuple[PublishedPort, ...] = ()
+
+
 class RemoveContainer(ContainerCommand, frozen=True, kw_only=True):
     at: int
     force: bool

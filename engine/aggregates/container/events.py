@@ -325,6 +325,15 @@ class ContainerDisconnected(Event, frozen=True, kw_only=True):
     """Set for a network that the container knew only by name."""
 
 
+class ContainerPortsMoved(Event, frozen=True, kw_only=True):
+    """The published ports have followed the default route. carrier: the endpoint that they lead to now; "" if none is
+    published."""
+
+    NAME: ClassVar[str] = "container.ports_moved"
+    carrier: str
+    ports: tuple[PublishedPort, ...]
+
+
 class ContainerRemoveRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "container.remove_requested"
     at: int
@@ -375,6 +384,7 @@ ContainerEvent = (
     | ContainerConnectFailed
     | ContainerDisconnectRequested
     | ContainerDisconnected
+    | ContainerPortsMoved
     | ContainerRemoveRequested
     | ContainerRemoved
 )

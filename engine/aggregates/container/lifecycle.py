@@ -106,6 +106,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerConnectFailed: _EXISTING,
     e.ContainerDisconnectRequested: ALIVE,
     e.ContainerDisconnected: _EXISTING,
+    e.ContainerPortsMoved: ALIVE,
 }
 
 

@@ -20,6 +20,9 @@ Events = tuple[Event, ...]
 UNEXECUTABLE = 128
 """The exit code of a container whose start failed before there was a process. Source: moby daemon/start.go."""
 
+NetworkReport = (
+    c.ReportConnected | c.ReportGatewayNeeded | c.ReportConnectFailed | c.ReportDisconnected | c.ReportPortsMoved
+)
 ReportCommand = (
     c.ReportVolumesFilled
     | c.ReportStarted
@@ -35,10 +38,7 @@ ReportCommand = (
     | c.ReportCommitFailed
     | c.ReportUpdated
     | c.ReportUpdateFailed
-    | c.ReportConnected
-    | c.ReportGatewayNeeded
-    | c.ReportConnectFailed
-    | c.ReportDisconnected
+    | NetworkReport
     | c.ReportRemoved
 )
 
@@ -99,6 +99,14 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
             return _commit_ended(state, command)
         case c.ReportUpdated() | c.ReportUpdateFailed():
             return _update_settled(state, command)
+        case c.ReportRemoved():
+            return (e.ContainerRemoved(at=command.at),) if state.status is Status.REMOVING else ()
+        case _:
+            return _of_network(state, command)
+
+
+def _of_network(state: ContainerState, command: NetworkReport) -> Events:
+    match command:
         case c.ReportConnected():
             request = next((a for a in state.connecting if a.network_id == command.network_id), None)
             return () if request is None else (e.ContainerConnected(attachment=request, endpoint=command.endpoint),)
@@ -112,8 +120,11 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
             if command.network_id not in state.disconnecting:
                 return ()
             return (e.ContainerDisconnected(network_id=command.network_id),)
-        case c.ReportRemoved():
-            return (e.ContainerRemoved(at=command.at),) if state.status is Status.REMOVING else ()
+        case c.ReportPortsMoved():
+            same = (command.carrier, command.ports) == (state.carrier, state.ports)
+            if same or not state.alive or command.run != state.run:
+                return ()
+            return (e.ContainerPortsMoved(carrier=command.carrier, ports=command.ports),)
         case _:
             assert_never(command)
 

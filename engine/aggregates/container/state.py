@@ -106,8 +106,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     endpoints: tuple[Endpoint, ...] = ()
     ports: tuple[PublishedPort, ...] = ()
     carrier: str = ""
-    """The endpoint that published ports lead to, fixed at the start: networks that are connected later do not change
-    it."""
+    """The endpoint that published ports lead to."""
     health: Health = Health()
 
     stop: StopIntent | None = None
@@ -267,6 +266,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, disconnecting=tuple(dict.fromkeys((*state.disconnecting, event.network_id))))
         case e.ContainerDisconnected():
             return _disconnected(state, event)
+        case e.ContainerPortsMoved():
+            return replace(state, carrier=event.carrier, ports=event.ports)
         case e.ContainerRemoveRequested():
             return replace(state, remove_volumes=event.volumes, restart_due_at=0)
         case _:

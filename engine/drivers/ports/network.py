@@ -55,6 +55,19 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
     fixed: bool = False
     sysctls: Mapping[str, str] = {}
     openings: tuple[Opening, ...] = ()
+    replaces: frozenset[str] | None = None
+    """In a running container: the next hops of the default routes that the engine has made. Any other is the
+    container's own, perhaps into a VPN, and the request fails rather than replace it."""
+
+    @property
+    def default_routes(self) -> list[tuple[str, str]]:
+        """(destination, next hop or "") of the default routes through this endpoint."""
+        endpoint = self.endpoint
+        gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway) if self.default_route else (self.second_gateway,)
+        return [
+            *((it.destination, it.next_hop) for it in endpoint.routes if it.is_default and self.default_route),
+            *(("::/0" if ":" in gateway else "0.0.0.0/0", gateway) for gateway in gateways if gateway),
+        ]
 
 
 class NetworkInventory(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,6 +171,14 @@ class Sandboxes(Protocol):
     async def route(self, container_id: ContainerID, netns_fd: int, join: Join) -> None:
         """Move the default routes of a running sandbox to this endpoint. They are removed with the endpoint that
         carried them, and not replaced automatically. Idempotent."""
+        ...
+
+    async def publish(self, container_id: ContainerID, join: Join) -> None:
+        """Publish the ports of an endpoint that is joined already, all or none. Idempotent. Raises like `join`."""
+        ...
+
+    async def withdraw(self, container_id: ContainerID, join: Join) -> None:
+        """Stop publishing the ports of an endpoint, which stays. Idempotent."""
         ...
 
     async def open_between(self, join: Join) -> None:

@@ -10,6 +10,9 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+import trio
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
@@ -37,6 +40,9 @@ class ContainerNetwork:
         self._balanced: dict[ContainerID, Mapping[str, tuple[str, ...]]] = {}
         self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
         """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
+        self._turns: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
+        self.moved_ports: dict[ContainerID, tuple[Join, ...]] = {}
+        """Where `PortMover` has last published a container's ports, which its state may not say yet."""
         self.names = Names(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)
@@ -47,6 +53,10 @@ class ContainerNetwork:
         from engine.reactors.networks.plugged import PluggedNetworks
 
         return PluggedNetworks(self._context)
+
+    def turn(self, container_id: ContainerID) -> trio.Lock:
+        """Changes of one container's networks take turns, because each may move its default route and its ports."""
+        return self._turns.setdefault(container_id, trio.Lock())
 
     def has_plugins(self, endpoint: Endpoint) -> bool:
         network = self._networks.get(endpoint.network_id)
@@ -101,6 +111,11 @@ class ContainerNetwork:
         Idempotent; raises PortError."""
         self._balanced.pop(container_id, None)
         await self._resolver.stop_serving(container_id)
+        if container_id in self.moved_ports:
+            async with self.turn(container_id):
+                for join in self.moved_ports.get(container_id, ()):
+                    await self.sandboxes.withdraw(container_id, join)
+                self.moved_ports.pop(container_id, None)
         await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)
 
     async def adopt(self, state: ContainerState, pid: int) -> None:

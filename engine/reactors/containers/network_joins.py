@@ -53,7 +53,7 @@ def joins(
 ) -> tuple[Join, ...]:
     """Return one join per endpoint on a bridge, in the order of the endpoints. The default route is selected by
     priority, then by name (NET-22), and never uses an internal network. carrier: the endpoint id with the published
-    ports since the start; during a start it is the one with the default route."""
+    ports; during a start it is the one with the default route."""
     requests = {attachment.network_id or attachment.name: attachment for attachment in attachments}
     found: list[tuple[Endpoint, NetworkState]] = []
     for endpoint in endpoints:
@@ -150,6 +150,11 @@ def _second_gateways(
             best = _gateway([each for each in found if family.get(each[0].endpoint_id)], requests)
             return {key: address for key, address in family.items() if key == best}
     return {}
+
+
+def gateways_of(planned: Iterable[Join]) -> frozenset[str]:
+    """Return the next hops of the default routes that these joins make; "" for one without a next hop."""
+    return frozenset(hop for join in planned for _, hop in join.default_routes)
 
 
 def needs_gateway(planned: Sequence[Join]) -> bool:

@@ -154,13 +154,14 @@ def prune_containers(place: Place) -> Call:
 
 def connect(place: Place) -> Call:
     place.do("POST", "/networks/create", {"Name": "front"})
-    place.start()
-    return Call("POST", "/networks/front/connect", {"Container": "victim"})
+    place.start(PortBindings={"80/tcp": [{"HostPort": ""}]})
+    return Call("POST", "/networks/front/connect", {"Container": "victim", "EndpointConfig": {"GwPriority": 1}})
 
 
 def disconnect(place: Place) -> Call:
     place.do("POST", "/networks/create", {"Name": "front"})
     place.start(NetworkMode="front", PortBindings={"80/tcp": [{"HostPort": ""}]})
+    place.do("POST", "/networks/bridge/connect", {"Container": "victim", "EndpointConfig": {"GwPriority": -1}})
     return Call("POST", "/networks/front/disconnect", {"Container": "victim"})
 
 

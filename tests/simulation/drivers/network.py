@@ -197,6 +197,16 @@ class SimulatedSandboxes:
     async def route(self, container_id: ContainerID, netns_fd: int, join: Join) -> None:
         await self._faults.perform(self._gate, "route", lambda: None)
 
+    async def publish(self, container_id: ContainerID, join: Join) -> None:
+        def publish() -> None:
+            for port in join.ports:
+                self._machine.publish(port, join.endpoint.endpoint_id)
+
+        await self._faults.perform(self._gate, "publish", publish, may_lie=False)
+
+    async def withdraw(self, container_id: ContainerID, join: Join) -> None:
+        await self.leave(container_id, [join], sandbox_gone=True)
+
     async def open_between(self, join: Join) -> None:
         await self._faults.perform(self._gate, "open between", lambda: None)
 

@@ -118,15 +118,8 @@ def configuration(join: Join, index: int) -> list[bytes]:
     for route in sorted(endpoint.routes, key=lambda route: bool(route.next_hop)):
         if not route.is_default:
             requests.append(links.new_route(index, route.destination, route.next_hop))
-    return requests + (default_routes(join, index) if join.default_route or join.second_gateway else [])
+    return requests + default_routes(join, index)
 
 
 def default_routes(join: Join, index: int) -> list[bytes]:
-    if join.second_gateway:
-        return [links.default_route(index, join.second_gateway)]
-    endpoint = join.endpoint
-    gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway)
-    return [
-        *(links.new_route(index, route.destination, route.next_hop) for route in endpoint.routes if route.is_default),
-        *(links.default_route(index, gateway) for gateway in gateways if gateway),
-    ]
+    return [links.new_route(index, *route) for route in join.default_routes]

@@ -12,7 +12,7 @@ import ipaddress
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -116,10 +116,12 @@ def new_sublink(name: str, parent: int, kind: str, data: Attributes, netns_fd: i
     return _message(attributes, flags=_NEW)
 
 
-def set_bridge_port(name: str, *, isolated: bool, hairpin: bool | None = None, learns: bool = True) -> bytes:
-    """hairpin: frames may leave through the port on which they arrived; None does not change it. isolated: frames do
-    not reach other isolated ports of the bridge."""
-    port: Attributes = [("IFLA_BRPORT_ISOLATED", isolated)]
+def set_bridge_port(
+    name: str, *, isolated: bool | None = None, hairpin: bool | None = None, learns: bool = True
+) -> bytes:
+    """hairpin: frames may leave through the port on which they arrived. isolated: frames do not reach other isolated
+    ports of the bridge. None does not change a setting."""
+    port: Attributes = [] if isolated is None else [("IFLA_BRPORT_ISOLATED", isolated)]
     if not learns:
         port.append(("IFLA_BRPORT_LEARNING", 0))
     if hairpin is not None:
@@ -210,11 +212,6 @@ def _address(index: int, address: str, prefix_length: int) -> nlmsg:
 
 
 @functools.lru_cache(maxsize=256)
-def default_route(index: int, gateway: str) -> bytes:
-    """Return the default route through `gateway`, which replaces an existing one. Cached like `set_up`."""
-    return new_route(index, "::/0" if ":" in gateway else "0.0.0.0/0", gateway)
-
-
 def new_route(index: int, destination: str, gateway: str) -> bytes:
     """Return a route to a CIDR, which replaces an existing one. gateway: "" if the destination is on the link."""
     address, _, length = destination.partition("/")
@@ -304,19 +301,29 @@ def _addresses(route: socket.socket, index: int = 0) -> dict[int, list[tuple[str
 def route_destinations(route: socket.socket) -> list[str]:
     """Return the destinations (CIDR) of the unicast routes in the main table, without the default route; new subnets
     must not overlap them."""
+    return [f"{each.get_attr('RTA_DST')}/{each['dst_len']}" for each in _routes(route) if each["dst_len"]]
+
+
+def default_routes(route: socket.socket) -> list[tuple[str, str]]:
+    """Return (destination, next hop or "") of the default routes that `new_route` would replace."""
     found = []
-    for family in (
-        socket.AF_INET,
-        socket.AF_INET6,
-    ):  # a single dump of both families lacks IPv6 if a table is given
+    for each in _routes(route):
+        destination, metric = ("::/0", 1024) if each["family"] == socket.AF_INET6 else ("0.0.0.0/0", None)
+        is_learned = each["proto"] == rtnl.rt_proto["ra"]
+        if not (each["dst_len"] or is_learned) and each.get_attr("RTA_PRIORITY") == metric:
+            found.append((destination, each.get_attr("RTA_GATEWAY") or ""))
+    return found
+
+
+def _routes(route: socket.socket) -> Iterator[nlmsg]:
+    """Yield the unicast routes of the main table. A single dump of both families lacks IPv6 if a table is given."""
+    for family in (socket.AF_INET, socket.AF_INET6):
         message = rtmsg()
         message["family"] = family
         message["table"] = _MAIN_TABLE
         for each in netlink.query(route, message, rtnl.RTM_GETROUTE, dump=True):
-            is_unicast = each["type"] == rtnl.rt_type["unicast"] and each["table"] == _MAIN_TABLE
-            if is_unicast and each["dst_len"] and each["family"] == family:
-                found.append(f"{each.get_attr('RTA_DST')}/{each['dst_len']}")
-    return found
+            if (each["type"], each["table"], each["family"]) == (rtnl.rt_type["unicast"], _MAIN_TABLE, family):
+                yield each
 
 
 def _link(message: nlmsg) -> Link:

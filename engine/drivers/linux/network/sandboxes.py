@@ -164,6 +164,20 @@ class LinuxSandboxes:
         if self._kernel.connects(join):
             await self._kernel.links.call(lambda: self._reroute(netns_fd, join))
 
+    async def publish(self, container_id: ContainerID, join: Join) -> None:
+        self._let_go(container_id, join)
+        self._hold(container_id, join, self._reserve(join))
+        try:
+            await self._kernel.links.call(lambda: self._publish(join))
+        except PortError:
+            await self.withdraw(container_id, join)
+            raise
+
+    async def withdraw(self, container_id: ContainerID, join: Join) -> None:
+        if is_bridged(join):
+            await self._kernel.links.call(lambda: self._kernel.firewall.withdraw(publications_of(join)))
+            self._let_go(container_id, join)
+
     async def open_between(self, join: Join) -> None:
         """Let this endpoint reach exactly `join.openings`, if containers of a network are isolated from each other.
         Idempotent."""
@@ -215,6 +229,7 @@ class LinuxSandboxes:
         return made
 
     def _hold(self, container_id: ContainerID, join: Join, reservations: list[Reservation], netns_fd: int = -1) -> None:
+        self._let_go(container_id, join)
         held = _Held(reservations, netns_fd)
         self._held[container_id, join.endpoint.endpoint_id] = held
         nursery = self._kernel.nursery
@@ -249,6 +264,7 @@ class LinuxSandboxes:
         veth = ready.veth if ready is not None else None
         try:
             for join in joins:
+                _check_default_routes(inside, join)
                 driver = self._kernel.link_drivers.get(join.network.driver)
                 if driver is not None:
                     self._connect_inside(netns_fd, inside, join, driver, made_inside)
@@ -325,6 +341,14 @@ class LinuxSandboxes:
         made.append(index)
         _configure(netns_fd, inside, join, index)
 
+    def _publish(self, join: Join) -> None:
+        hairpin = links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=True)
+        try:
+            netlink.transact(self._kernel.route, [hairpin])
+            self._kernel.firewall.publish(publications_of(join))
+        except OSError as error:
+            raise _join_failed(error) from error
+
     def _leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
         self._kernel.firewall.withdraw([each for join in joins for each in publications_of(join)])
         self._close_between(joins)
@@ -373,6 +397,7 @@ class LinuxSandboxes:
             if link is None:
                 raise PortError("route", f"{endpoint.endpoint_id} is not in the sandbox", fault=Fault.NOT_FOUND)
             try:
+                _check_default_routes(inside, join)
                 netlink.transact(inside, default_routes(join, link.index))
             except OSError as error:
                 raise _join_failed(error) from error
@@ -395,6 +420,14 @@ def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> 
         _allow_ipv6(netns_fd, join.interface)
     netlink.transact(inside, [identity(join, index), *configuration(join, index)])
     _write_sysctls(netns_fd, join)
+
+
+def _check_default_routes(inside: socket.socket, join: Join) -> None:
+    """Raises PortError, see `Join.replaces`."""
+    if join.replaces is not None and (wanted := dict(join.default_routes)):
+        for destination, hop in links.default_routes(inside):
+            if wanted.get(destination, hop) != hop and hop not in join.replaces:
+                raise PortError("join", "failed to set gateway: file exists", errno=errno.EEXIST)
 
 
 def _interfaces(pid: int) -> set[str]:
