@@ -152,7 +152,7 @@ class NewContainers:
             pid_mode=self._resolved(host.pid_mode),
             ipc_mode=self._resolved(host.ipc_mode) or daemon.default_ipc_mode,
             cgroupns_mode=host.cgroupns_mode
-            or daemon.default_cgroupns_mode
+            or (daemon.default_cgroupns_mode if self._facts.cgroup_v2 or not host.privileged else "")
             or ("private" if self._facts.cgroup_v2 else "host"),
             shm_size=host.shm_size or daemon.default_shm_size_bytes,
             memory_swap=host.memory_swap or (2 * host.memory if host.memory > 0 else 0),

@@ -91,7 +91,9 @@ class Creation:
         fields = {name: getattr(self._body, name) for name in ContainerConfig.__struct_fields__}
         if ContainerConfig(**fields) == ContainerConfig():
             raise Rejected(Reason.INVALID, "config cannot be empty in order to create a container")
-        host = create_versions.host_of(self._body.host_config, self._api_version)
+        host = create_versions.host_of(
+            self._body.host_config, self._api_version, cgroup_v2=self._context.facts.cgroup_v2
+        )
         networking = create_versions.networking_of(self._body.networking_config, host, self._api_version)
         config = create_versions.config_of(ContainerConfig(**fields), self._api_version)
         meant = networks_as_meant(config, host, networking, self._api_version)

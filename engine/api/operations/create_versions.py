@@ -24,12 +24,14 @@ def config_of(config: ContainerConfig, version: ApiVersion) -> ContainerConfig:
     return config
 
 
-def host_of(host: HostConfig, version: ApiVersion) -> HostConfig:
+def host_of(host: HostConfig, version: ApiVersion, *, cgroup_v2: bool) -> HostConfig:
     """Raises Rejected(INVALID) for fields that must not be ignored silently."""
     mounts = tuple(_mount(mount, version) for mount in host.mounts or ())
     host = replace(host, mounts=mounts or host.mounts)
     if version < (1, 40) and not host.ipc_mode:
         host = replace(host, ipc_mode="shareable")
+    if version < (1, 41) and not (host.cgroupns_mode or cgroup_v2):
+        host = replace(host, cgroupns_mode="host")
     if version < (1, 42):
         host = replace(host, console_size=None)
     if version < (1, 43):
