@@ -28,7 +28,7 @@ from engine.api.http.listener import serve_api
 from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
 from engine.config import proxies, rootless
-from engine.config.daemon import ConfigError, DaemonConfig, split_host
+from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split_host
 from engine.daemon import process, roots, systemd
 from engine.daemon.engine import Engine
 from engine.daemon.host_reading import read_host_profile
@@ -43,6 +43,7 @@ from engine.drivers.linux.logs.reading import FileLogs
 from engine.drivers.linux.logs.table import LOG_DRIVERS
 from engine.drivers.linux.mounts import LinuxMountInspector
 from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.linux.network.ruleset import Policy
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.linux.peers import TlsNetwork
@@ -346,6 +347,9 @@ def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) 
     return LinuxNetworking(
         NetworkingOptions(
             firewall=config.iptables,
+            policy=Policy(
+                ipv6=config.ip6tables, direct_routing=config.allow_direct_routing, accepted_mark=accepted_mark(config)
+            ),
             forwarding=config.ip_forward,
             drops_strangers=not config.ip_forward_no_drop,
             relays=config.userland_proxy,

@@ -13,6 +13,7 @@ import ipaddress
 import re
 import urllib.parse
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -173,6 +174,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     default_address_pools: tuple[AddressPool, ...] = DEFAULT_ADDRESS_POOLS
     iptables: bool = True
     ip6tables: bool = True
+    allow_direct_routing: bool = False
+    bridge_accept_fwmark: str = ""
     ip_forward: bool = True
     ip_forward_no_drop: bool = False
     ip_masq: bool = True
@@ -306,14 +309,25 @@ def _validate_mirror(mirror: str) -> None:
         raise ConfigError(f'invalid mirror: "{mirror}" must not have a user, a query or a fragment')
 
 
+def accepted_mark(config: DaemonConfig) -> tuple[int, int] | None:
+    """Return value and mask of `bridge-accept-fwmark`, 32 bits each; None without it. Raises ConfigError."""
+    if not config.bridge_accept_fwmark:
+        return None
+    value, has_mask, mask = config.bridge_accept_fwmark.partition("/")
+    with suppress(ValueError):
+        numbers = int(value, 0), int(mask, 0) if has_mask else 0xFFFFFFFF
+        if all(0 <= number <= 0xFFFFFFFF for number in numbers):
+            return numbers
+    raise ConfigError(f'invalid bridge-accept-fwmark: "{config.bridge_accept_fwmark}" is not a mark or mark/mask')
+
+
 def _validate_networks(config: DaemonConfig) -> None:
     if not config.iptables and not config.icc:
         raise ConfigError(
             "You specified --iptables=false with --icc=false. ICC=false uses iptables to function. Please set --icc or "
             "--iptables to true"
         )
-    if config.iptables and not config.ip6tables:
-        raise ConfigError("the option ip6tables=false is not implemented by this engine without iptables=false")
+    accepted_mark(config)
     if config.mtu < 0:
         raise ConfigError(f"invalid default MTU: {config.mtu}")
     _validate_default_bridge(config)

@@ -213,7 +213,9 @@ OPTIONS: tuple[Option, ...] = (
     ),
     _have("default-address-pool", Kind.POOLS, "base=CIDR,size=N for new networks", key="default-address-pools"),
     _have("iptables", Kind.BOOLEAN, "add firewall rules"),
-    _have("ip6tables", Kind.BOOLEAN, "the same for IPv6; off only together with iptables"),
+    _have("ip6tables", Kind.BOOLEAN, "the same for IPv6"),
+    _have("allow-direct-routing", Kind.BOOLEAN, "other hosts reach published ports at the containers' addresses too"),
+    _have("bridge-accept-fwmark", Kind.TEXT, "mark[/mask] of packets that reach any port of a container"),
     _have("ip-forward", Kind.BOOLEAN, "enable IP forwarding on the host"),
     _have("ip-masq", Kind.BOOLEAN, "masquerade the default bridge"),
     _have("icc", Kind.BOOLEAN, "containers of the default bridge may reach each other"),
@@ -270,11 +272,9 @@ OPTIONS: tuple[Option, ...] = (
     ),
     _have("swarm-default-advertise-addr", Kind.TEXT, "address or interface for a swarm, if the request names none"),
     _accept("userland-proxy-path", Kind.TEXT, "the engine relays ports itself"),
-    _refuse("allow-direct-routing", Kind.BOOLEAN, False, "containers can be reached only through published ports"),
     _refuse(
         "api-cors-header", Kind.TEXT, "", "requests from other sites are not allowed; dockerd 29 has removed the option"
     ),
-    _refuse("bridge-accept-fwmark", Kind.TEXT, "", "the firewall rules ignore packet marks"),
     _refuse("cpu-rt-period", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),

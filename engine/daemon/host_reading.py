@@ -1,4 +1,4 @@
-"""Reads facts about the host once, at the start: files of /etc and /proc, and the path of the init binary."""
+"""Reads facts about the host: files of /etc and /proc, and the path of the init binary."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Rejected
-from engine.aggregates.values.etc_files import ALTERNATE_RESOLV_CONF, HOST_RESOLV_CONF, parse_resolv_conf
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.platform import Platform
 from engine.config.daemon import BUILT_IN_RUNTIMES, ConfigError, DaemonConfig
@@ -41,9 +40,8 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
         ),
         platform=Platform(os="linux", architecture=facts.machine).normalized,
         ephemeral=_ephemeral_range(),
-        resolv_conf=_host_resolv_conf(),
         link_variables=os.environ.get(LINK_VARIABLES, "1") == "1",
-        read_hosts=_host_hosts,
+        read_file=_read_file,
     )
 
 
@@ -83,22 +81,12 @@ def _seccomp_profile(name: str) -> Mapping[str, Any] | None:
         raise ConfigError(f"invalid seccomp profile ({name}): {error.message}") from error
 
 
-def _host_hosts() -> str:
+def _read_file(path: str) -> str:
     try:
-        return Path("/etc/hosts").read_text(errors="replace")
+        with open(path, "rb", buffering=0) as file:
+            return file.readall().decode(errors="replace")
     except OSError:
         return ""
-
-
-def _host_resolv_conf() -> str:
-    """Return the host's resolv.conf. If it names only systemd-resolved's stub, return systemd-resolved's own list."""
-    try:
-        text = Path(HOST_RESOLV_CONF).read_text()
-        if set(parse_resolv_conf(text).nameservers) == {"127.0.0.53"}:
-            text = Path(ALTERNATE_RESOLV_CONF).read_text()
-    except OSError:
-        return ""
-    return text
 
 
 def _ephemeral_range() -> EphemeralRange:

@@ -224,5 +224,9 @@ def test_a_docker0_that_is_there_and_bridges_without_addresses() -> None:
             assert address.startswith("fe80::")
             assert "1 packets received" in inside(engine, "ping", "-c1", "-W3", address)
             engine.cli("rm", "-f", "web")
+        engine.in_namespace("sysctl", "net.ipv6.conf.mine.disable_ipv6=0")
+        engine.in_namespace("ip", "addr", "add", "fe80:1234::88/56", "dev", "mine", "nodad")
+        restart(engine, "--bridge=mine", "--ipv6", "--fixed-cidr-v6=fe80:1234::/64")
+        assert engine.json("/networks/bridge")["IPAM"]["Config"][1]["Gateway"] == "fe80:1234::88"
     finally:
         engine.close()

@@ -127,6 +127,7 @@ def test_a_link_is_taken_back_and_follows_names(engine: Engine) -> None:
     words = "Conflict, cannot remove the default link name of the container"
     assert ask(engine, "DELETE", "/containers/store?link=1") == (409, words)
     engine.cli("rm", "--link", "/shop/database")
+    engine.wait_for(lambda: "database" not in engine.out("exec", "shop", "cat", "/etc/hosts"))
     assert names(engine, "store") == ["/store"]
     assert engine.json("/containers/shop/json")["HostConfig"]["Links"] is None
     assert ask(engine, "DELETE", "/containers/shop/database?link=1")[0] == 404

@@ -274,6 +274,24 @@ def test_published_ports_follow_the_default_route(engine: Engine) -> None:
     assert after("stop", "-t0") == []
 
 
+def test_names_and_files_follow_a_connect_and_a_disconnect(engine: Engine) -> None:
+    """CTR-40, NET-24: also for a container that began on the default bridge, which has no names."""
+    engine.cli("network", "create", "front")
+    serve(engine, "web", "--network", "front")
+    serve(engine, "client")
+    engine.cli("exec", "client", "sh", "-c", "echo 10.9.9.9 mine >>/etc/hosts")
+    files = ("exec", "client", "cat", "/etc/hosts", "/etc/resolv.conf")
+    before = engine.out(*files)
+    engine.cli("network", "connect", "front", "client")
+    assert address(engine, "web", "front") in engine.out("exec", "client", "nslookup", "-type=a", "web.")
+    assert f"{address(engine, 'client', 'front')}\tclient" in engine.out(*files)
+    engine.cli("network", "disconnect", "front", "client")
+    assert engine.out(*files) == before
+    engine.cli("exec", "client", "sh", "-c", "echo nameserver 10.9.9.9 >>/etc/resolv.conf")
+    engine.cli("network", "connect", "front", "client")
+    assert engine.out(*files).endswith("nameserver 10.9.9.9")
+
+
 def test_a_default_route_of_the_container_itself_is_never_replaced(engine: Engine) -> None:
     engine.cli("network", "create", "--internal", "--subnet", "10.72.0.0/24", "vpn")
     serve(engine, "web", "--network", "vpn", "--cap-add", "NET_ADMIN")

@@ -91,6 +91,15 @@ def test_an_engine_that_dies_over_it_is_gone_on_for(engine: Engine) -> None:
     engine.wait_for(lambda: engine.json("/containers/web/json")["State"]["Pid"] not in (0, before))
 
 
+def test_containers_of_a_killed_engine_are_stopped_by_the_next(engine: Engine) -> None:
+    """SYS-08."""
+    pids = [run(engine, policy, PATIENT, "--restart", policy) for policy in ("no", "unless-stopped")]
+    engine.kill()
+    engine.start()
+    engine.wait_for(lambda: state(engine, "no") == ("exited", 3))
+    engine.wait_for(lambda: engine.json("/containers/unless-stopped/json")["State"]["Pid"] not in (0, *pids))
+
+
 def test_a_third_signal_ends_the_engine_at_once(engine: Engine) -> None:
     """SYS-13: containers that do not end are left running, and the next engine finds them."""
     other = run(engine, "other", STUBBORN, "--restart", "always", "--stop-timeout", "1")

@@ -186,6 +186,19 @@ def hosts(
     return _HOSTS_IPV4 + (_HOSTS_IPV6 if ipv6 else "") + "".join(lines)
 
 
+def is_generated(text: str) -> bool:
+    """Whether a resolv.conf still begins and ends with the engine's comments: nobody has replaced or extended it."""
+    return text.startswith(_HEADER) and text.splitlines()[-1].startswith("#")
+
+
+def patched(text: str, old: str, new: str) -> str:
+    """Remove the lines from a text that only `old` has, and add those that only `new` has."""
+    before, after = set(old.splitlines()), new.splitlines()
+    changed = before.symmetric_difference(after)
+    kept = [line for line in text.splitlines() if line not in changed]
+    return "".join(f"{line}\n" for line in (*kept, *(line for line in after if line not in before)))
+
+
 def relinked(text: str, alias: str, records: Sequence[tuple[str, str]]) -> str:
     """Replace the lines of a linked container in /etc/hosts by these records (address, names). Its lines are those with
     at least two names, the first of which is its alias. All other lines stay."""

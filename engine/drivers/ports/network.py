@@ -52,6 +52,8 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
     """The default gateway of the address family that the endpoint with `default_route` lacks."""
     endpoint_name: str = ""
     ports: tuple[PublishedPort, ...] = ()
+    other_ports: tuple[PublishedPort, ...] = ()
+    """Those that lead to another endpoint. On a routed network they are open at this one's address too."""
     fixed: bool = False
     sysctls: Mapping[str, str] = {}
     openings: tuple[Opening, ...] = ()

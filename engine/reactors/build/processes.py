@@ -218,7 +218,7 @@ class StepProcesses:
             if planned:
                 await self._ports.sandboxes.join(step_id, netns_fd, planned)
             if network is not None and _has_resolver(network):
-                upstreams = self._config.dns or self._host_profile.name_servers
+                upstreams = self._config.dns or self._host_profile.resolv_conf().nameservers
                 await self._ports.resolver.serve(step_id, netns_fd, [network.network_id], upstreams)
             yield netns_fd, "", endpoints
         finally:
@@ -255,15 +255,16 @@ class StepProcesses:
         return spec
 
     def _etc(self, run: Run, endpoints: tuple[Endpoint, ...]) -> dict[str, str]:
+        is_served = bool(endpoints) and _has_resolver(self._network(run.network))
         conf = etc_files.override(
-            etc_files.parse_resolv_conf(self._host_profile.resolv_conf),
+            self._host_profile.resolv_conf(reaches_loopback=is_served or run.network == HOST),
             dns=self._config.dns,
             search=self._config.dns_search,
             options=self._config.dns_opts,
         )
         if run.network == HOST:
             rendered = etc_files.for_host(conf)
-        elif endpoints and _has_resolver(self._network(run.network)):
+        elif is_served:
             rendered = etc_files.for_embedded_resolver(conf)
         else:
             rendered = etc_files.for_default_bridge(conf, ipv6=any(each.ipv6_address for each in endpoints))

@@ -28,7 +28,6 @@ class Names:
         self._context = context
         self._sandboxes = context.ports.sandboxes
         self._resolver = context.ports.resolver
-        self._upstreams = context.host_profile.name_servers
         self._shared: Mapping[NetworkID, tuple[NameRecord, ...]] = {}
         self._dns = context.config.dns
         """The engine's `--dns`, which has priority."""
@@ -82,7 +81,7 @@ class Names:
         networks = [self._context.views.networks.get(endpoint.network_id) for endpoint in endpoints]
         if all(network is not None and network.settings.internal for network in networks):
             return ()
-        return self._upstreams
+        return tuple(self._context.host_profile.resolv_conf().nameservers)
 
     def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> OwnNames:
         """Return the names that only this container has for others on these networks (NET-24)."""
@@ -94,20 +93,24 @@ class Names:
                 found[network.network_id] = {alias.lower(): name.lower() for name, alias in pairs}
         return found
 
-    async def serve_running(self, state: ContainerState) -> None:
-        """Serve a running container according to its current networks."""
-        if not state.pid or not self.resolving_of(state.endpoints):
+    async def serve_running(self, state: ContainerState, earlier: Sequence[Endpoint] = ()) -> None:
+        """Serve a running container according to its current networks. earlier: its endpoints before a change. If it
+        was served then, its programs may still ask."""
+        if not state.pid or not self.resolving_of((*state.endpoints, *earlier)):
             return
         netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
         try:
-            await self.serve(state, netns_fd, state.endpoints)
+            await self._serve(state, netns_fd, state.endpoints)
         finally:
             os.close(netns_fd)
 
     async def serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
         """Serve a namespace with these endpoints. Without a user-defined network there is nothing to serve."""
+        if self.resolving_of(endpoints):
+            await self._serve(state, netns_fd, endpoints)
+
+    async def _serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
         networks = self.resolving_of(endpoints)
-        if networks:
-            given, names = self.given_upstreams(state), self.private_names(state, networks)
-            upstreams = given or self.upstreams(endpoints)
-            await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(given))
+        given, names = self.given_upstreams(state), self.private_names(state, networks)
+        upstreams = given or self.upstreams(endpoints)
+        await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(given))

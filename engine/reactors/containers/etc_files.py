@@ -55,10 +55,18 @@ class EtcFiles:
         await self._folders.write(state.container_id, files)
         return EtcPaths(hosts=f"{own}/hosts", hostname=f"{own}/hostname", resolv_conf=f"{own}/resolv.conf")
 
+    async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
+        """Change the files of a running container from its endpoints to these. Its own edits stay. Idempotent; raises
+        PortError and Rejected."""
+        key, conf = state.container_id, self._resolv_conf(state, endpoints)
+        await self._folders.edit(key, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
+        old, new = self._hosts(state, state.endpoints), self._hosts(state, endpoints)
+        await self._folders.edit(key, "hosts", lambda text: render.patched(text, old, new))
+
     def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
         """On the host's network, the host's file is used, unless the user adds names, which may have to override it."""
         if state.host.network_mode == "host" and not state.host.extra_hosts:
-            return self._host_profile.read_hosts()
+            return self._host_profile.read_file("/etc/hosts")
         addresses = [a for endpoint in endpoints for a in (endpoint.ipv4_address, endpoint.ipv6_address) if a]
         gateways = [endpoint.ipv4_gateway for endpoint in endpoints if endpoint.ipv4_gateway]
         bridge = self._networks.named("bridge")
@@ -77,14 +85,15 @@ class EtcFiles:
         )
 
     def _resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
+        on_host, is_served = state.host.network_mode == "host", bool(self._names.resolving_of(endpoints))
         conf = render.override(
-            render.parse_resolv_conf(self._host_profile.resolv_conf),
+            self._host_profile.resolv_conf(reaches_loopback=on_host or is_served),
             dns=tuple(filter(None, state.host.dns or ())) or self._config.dns,
             search=tuple(state.host.dns_search or ()) or self._config.dns_search,
             options=tuple(state.host.dns_options or ()) or self._config.dns_opts,
         )
-        if state.host.network_mode == "host":
+        if on_host:
             return render.for_host(conf).text
-        if self._names.resolving_of(endpoints):
+        if is_served:
             return render.for_embedded_resolver(conf).text
         return render.for_default_bridge(conf, ipv6=any(endpoint.ipv6_address for endpoint in endpoints)).text

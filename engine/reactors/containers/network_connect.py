@@ -19,7 +19,8 @@ from engine.aggregates.container import commands as c
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command, Rejected
 from engine.aggregates.network import ReleaseEndpoint
-from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment
+from engine.aggregates.values.etc_files import relinked
 from engine.aggregates.values.ids import NetworkID
 from engine.drivers.ports.network import Join
 from engine.errors import PortError
@@ -75,12 +76,12 @@ class NetworkConnections:
             failed = c.ReportConnectFailed(container_id=effect.container_id, network_id=network_id, error=error.message)
             await self._release(state, network_id, correlation, *moved, failed)
             return
+        await self._update_names(state, (*state.endpoints, endpoint), request)
         connected = c.ReportConnected(container_id=effect.container_id, network_id=network_id, endpoint=endpoint)
         await self._context.report(NAME, correlation, connected, *moved)
         state = self._context.container(effect.container_id)
         if self._network.has_plugins(endpoint) and endpoint not in state.endpoints:  # It has ended meanwhile.
             await self._sandboxes.leave(effect.container_id, made, sandbox_gone=False)
-        await self._names.serve_running(state)
 
     async def _leave(self, effect: effects.LeaveNetwork, correlation: str) -> None:
         network_id, state = NetworkID(effect.network_id), self._context.container(effect.container_id)
@@ -88,20 +89,31 @@ class NetworkConnections:
             return
         leaving = [it for it in joins_of(state, self._context.views.networks) if it.endpoint.network_id == network_id]
         moved = await self._unmake(state, leaving, correlation)
+        await self._update_names(state, tuple(each for each in state.endpoints if each.network_id != network_id))
         left = c.ReportDisconnected(container_id=effect.container_id, network_id=network_id)
         with trio.CancelScope(shield=True):
             await self._release(state, network_id, correlation, *moved, left)
-        if not self._was_restarted(state):
-            await self._names.serve_running(self._context.container(effect.container_id))
 
-    async def unlinked(self, state: ContainerState) -> None:
-        """Close the ports of a removed link, if the container runs."""
+    async def _update_names(
+        self, state: ContainerState, endpoints: tuple[Endpoint, ...], *new: NetworkAttachment
+    ) -> None:
+        """Before the outcome is reported, so that names resolve when the client has its answer."""
+        if self._was_restarted(state):
+            return
+        try:
+            after = replace(state, endpoints=endpoints, networks=(*state.networks, *new))
+            await self._names.serve_running(after, state.endpoints)
+            await self._network.etc.update(state, endpoints)
+        except (PortError, Rejected) as error:  # The container may have ended, or have filled its files.
+            logger.warning("cannot update the names that %s knows: %s", state.name, error.message)
+
+    async def unlinked(self, state: ContainerState, alias: str) -> None:
+        """Close the ports of a removed link and forget its name, if the container runs."""
         try:
             await self._legacy_links.update_open_ports(state)
+            await self._context.ports.folders.edit(state.container_id, "hosts", lambda text: relinked(text, alias, ()))
         except PortError as error:
-            logger.warning(
-                "cannot close the ports of a removed link of %s before it ends: %s", state.name, error.message
-            )
+            logger.warning("a removed link of %s stays until it ends: %s", state.name, error.message)
 
     async def _release(self, state: ContainerState, network_id: NetworkID, correlation: str, *reports: Command) -> None:
         if not self._was_restarted(state):
@@ -121,7 +133,8 @@ class NetworkConnections:
 
     async def _make(self, state: ContainerState, planned: Join) -> Join:
         (mine,) = self._legacy_links.with_open_ports(state, (planned,))
-        mine = replace(mine, replaces=gateways_of(joins_of(state, self._context.views.networks)))
+        earlier = gateways_of(joins_of(state, self._context.views.networks))
+        mine = replace(mine, replaces=earlier, other_ports=() if mine.default_route else state.ports)
         if not mine.fixed:
             prefix = mine.interface.rstrip("0123456789")
             interface = await self._sandboxes.free_interface(state.container_id, state.pid, prefix)

@@ -75,6 +75,7 @@ def joins(
             default_route=endpoint.endpoint_id == gateway,
             second_gateway=second.get(endpoint.endpoint_id, ""),
             ports=ports if endpoint.endpoint_id == (carrier or gateway) else (),
+            other_ports=() if endpoint.endpoint_id == (carrier or gateway) else ports,
         )
         for (endpoint, network), options, interface in zip(found, wished, named, strict=True)
     )

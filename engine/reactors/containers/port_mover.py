@@ -40,24 +40,27 @@ class PortMover:
         new = next((join for join in planned if join.default_route), None)
         if new is None or not (state.host.port_bindings or state.host.publish_all_ports):
             return ()
-        old = next((join for join in joins_of(state, networks) if join.ports), None)
+        before = joins_of(state, networks)
+        is_there = any(join.ports for join in before if join.endpoint == new.endpoint)
         network = networks.find(new.network.network_id)
-        if (old is not None and old.endpoint == new.endpoint) or not network.settings.driver_record.publishes_ports:
+        if is_there or not network.settings.driver_record.publishes_ports:
             return ()
         unpublished = ReportPortsMoved(container_id=key, run=state.run)
         await self._begin(state)
-        if old is not None:
-            await self._sandboxes.withdraw(key, old)
+        for join in before:
+            await self._sandboxes.withdraw(key, join)
         try:
             if reserve := ports_on(state, network, self._held(state), self._context.host_profile.ephemeral):
                 await self._context.report(NAME, correlation, unpublished, *reserve)
-            new = replace(new, ports=self._held(state), endpoint_name=state.name)
-            self._network.moved_ports[key] = (new,)
-            await self._sandboxes.publish(key, new)
+            ports = self._held(state)
+            others = (replace(join, other_ports=ports) for join in planned if join is not new)
+            self._network.moved_ports[key] = (*others, replace(new, ports=ports, endpoint_name=state.name))
+            for join in self._network.moved_ports[key]:
+                await self._sandboxes.publish(key, join)
         except Exception:
             await self._context.report(NAME, correlation, unpublished)
             raise
-        return (replace(unpublished, carrier=new.endpoint.endpoint_id, ports=new.ports),)
+        return (replace(unpublished, carrier=new.endpoint.endpoint_id, ports=ports),)
 
     async def _begin(self, state: ContainerState) -> None:
         """Make the end of this run wait for the move. Raises PortError if it is too late for that."""

@@ -30,6 +30,7 @@ from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.network_connect import NetworkConnections
 from engine.reactors.containers.pause import Freezes
 from engine.reactors.containers.remove import Removes
+from engine.reactors.containers.shutdown import request_stop
 from engine.reactors.containers.start import Starts
 from engine.reactors.containers.stop import Ends
 from engine.reactors.containers.update import Updates
@@ -37,6 +38,7 @@ from engine.reactors.containers.volume_mounts import VolumeMounts
 from engine.reactors.tasks import KeyedTasks, retry_until_done
 
 NAME = "lifecycle"
+SURVIVORS_S = 5.0
 
 
 class Lifecycle:
@@ -59,6 +61,8 @@ class Lifecycle:
         self._updates = Updates(context)
         self._connections = NetworkConnections(context, network)
         self._removes = Removes(context)
+        kept = context.config.live_restore
+        self._survivors = [] if kept else [it for it in context.views.containers if it.alive and it.stop is None]
         self.booted = trio.Event()
         """Set when the starts that restart policies ask for at the engine's start have their outcomes."""
 
@@ -80,13 +84,16 @@ class Lifecycle:
         if isinstance(recorded.event, e.ContainerKillRequested):
             self._signal(works, state, recorded)
         elif isinstance(recorded.event, e.ContainerUnlinked):
-            works.begin(("unlinked", recorded.position), partial(self._connections.unlinked, state))
+            works.begin(
+                ("unlinked", recorded.position), partial(self._connections.unlinked, state, recorded.event.alias)
+            )
         self._dispatch(works, state, recorded)
 
     async def _start_at_boot(self) -> None:
         """Apply restart policies at a start of the engine. Containers start after those on which they depend.
         Containers that the previous engine was about to stop must end first; others do not wait for them."""
         async with trio.open_nursery() as nursery:
+            await self._stop_survivors()
             for state in self._context.views.containers:
                 if state.shut_down:
                     nursery.start_soon(self._start_when_ended, state.container_id, name=f"end of {state.name}")
@@ -96,6 +103,18 @@ class Lifecycle:
                 await self._start_surely(state.container_id)
             await self._starts.until_begun([state.container_id for state in (*due, *waiting)])
             self.booted.set()
+
+    async def _stop_survivors(self) -> None:
+        """SYS-08: without live-restore, no container outlives a killed engine. They end before others start, which may
+        need their namespaces; but a slow one does not hold the others up."""
+        context, config = self._context, self._context.config
+        for state in self._survivors:
+            if context.container(state.container_id).alive:
+                await request_stop(context, state, config.default_stop_timeout_s)
+        survivors, self._survivors = self._survivors, []
+        with trio.move_on_after(SURVIVORS_S):
+            for state in survivors:
+                await context.pump.until(CONTAINER, state.container_id, lambda after: not after.shut_down)
 
     async def _start_when_ended(self, container_id: ContainerID) -> None:
         if _is_due(await self._context.pump.until(CONTAINER, container_id, lambda state: not state.shut_down)):

@@ -40,13 +40,18 @@ def _timeout_s(state: ContainerState, default_s: int) -> int:
 
 async def _stop(context: ReactorContext, state: ContainerState, default_s: int) -> None:
     await context.pump.until(CONTAINER, state.container_id, lambda after: not after.starting)
+    if await request_stop(context, state, default_s):
+        await context.pump.until(CONTAINER, state.container_id, lambda after: not after.alive)
+
+
+async def request_stop(context: ReactorContext, state: ContainerState, default_s: int) -> bool:
+    """Begin a stop after which the restart policy still applies. Return False if the container does not need it."""
     now = context.clock.now_ns()
-    timeout_s = _timeout_s(state, default_s)
     signal = parse_signal(state.config.stop_signal) if state.config.stop_signal else SIGTERM
-    deadline = stop_deadline(now, timeout_s)
+    deadline = stop_deadline(now, _timeout_s(state, default_s))
     command = c.StopContainer(container_id=state.container_id, at=now, signal=signal, deadline=deadline, shutdown=True)
     try:
         await context.report(NAME, NAME, command)
     except Rejected:
-        return
-    await context.pump.until(CONTAINER, state.container_id, lambda after: not after.alive)
+        return False
+    return True

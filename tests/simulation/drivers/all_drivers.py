@@ -41,7 +41,7 @@ HOST_PROFILE = HostProfile(
     rules=RuleFacts(cpus=frozenset({0, 1}), cgroup_v2=True),
     platform=Platform(os="linux", architecture="amd64"),
     ephemeral=EphemeralRange(first=40000, last=40007),
-    resolv_conf="nameserver 192.0.2.53\n",
+    read_file=lambda path: "nameserver 192.0.2.53\n" if path == "/etc/resolv.conf" else "",
 )
 
 

@@ -75,12 +75,12 @@ class NftablesFirewall:
     """Tables `ip ishmael` and `ip6 ishmael` of the calling thread's namespace. The first link that needs `bridge
     ishmael` creates it, so that a host without links has no hook on its bridges."""
 
-    def __init__(self, *, ipv6: bool, engine_id: str = "") -> None:
+    def __init__(self, policy: ruleset.Policy, engine_id: str = "") -> None:
         self._engine_id = engine_id
         self._refused: set[str] = set()
         """Ports that a container of another engine uses. The failed request also withdraws them, which must be
         ignored."""
-        self._families = ("ip", "ip6") if ipv6 else ("ip",)
+        self._policy, self._families = policy, policy.families
         self._nft = Nftables()
         self._netfilter: socket.socket = netlink.open_socket(netlink.NETFILTER)
         self._expected: tuple[Sequence[BridgeRules], firewall_drift.Tables] | None = None
@@ -90,7 +90,7 @@ class NftablesFirewall:
         self._netfilter.close()
 
     def prepare(self) -> None:
-        self._nft.apply(ruleset.base(ipv6="ip6" in self._families))
+        self._nft.apply(ruleset.base(self._policy))
 
     def add_network(self, rules: BridgeRules) -> None:
         self._nft.apply(ruleset.network_elements("add", self._marked([rules])[0], self._families))
@@ -128,7 +128,8 @@ class NftablesFirewall:
         ]
 
     def drop_strangers(self, family: str) -> None:
-        self._nft.apply(ruleset.forward_policy(family, "drop"))
+        if family in self._families:
+            self._nft.apply(ruleset.forward_policy(family, "drop"))
 
     def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
         self._nft.apply(link_rules.opened(veth, opened, self._engine_id))
@@ -206,11 +207,11 @@ class NftablesFirewall:
     def _wanted(self, networks: Sequence[BridgeRules]) -> firewall_drift.Tables:
         """Cached until the networks change, because checks are repeated."""
         if self._expected is None or self._expected[0] != networks:
-            self._expected = (networks, firewall_drift.expected(self._families, self._marked(networks)))
+            self._expected = (networks, firewall_drift.expected(self._policy, self._marked(networks)))
         return self._expected[1]
 
     def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
-        firewall_drift.mend(self._nft, self._families, self._marked(networks), difference)
+        firewall_drift.mend(self._nft, self._policy, self._marked(networks), difference)
 
 
 class Disabled:

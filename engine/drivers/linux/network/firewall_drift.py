@@ -67,16 +67,16 @@ def _part(rules: Mapping[str, Sequence[str]], family: str, kind: str, listed: Ma
     return Part(family=family, kind=kind, name=name, items=tuple(items))
 
 
-def expected(families: Sequence[str], networks: Sequence[BridgeRules]) -> Tables:
+def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
     """Return the result of `read` if nothing is missing and nothing is stray. Call it on the link thread."""
     with namespaces.scratch():
         nft = Nftables()
         try:
-            nft.apply(ruleset.base(ipv6="ip6" in families))
-            elements = "".join(ruleset.network_elements("add", each, tuple(families)) for each in networks)
+            nft.apply(ruleset.base(policy))
+            elements = "".join(ruleset.network_elements("add", each, policy.families) for each in networks)
             if elements:
                 nft.apply(elements)
-            return read(nft, families)
+            return read(nft, policy.families)
         finally:
             nft.close()
 
@@ -194,7 +194,7 @@ def _difference(kind: str, deviation: Deviation, subject: str, words: str = "") 
     return Difference(kind=kind, deviation=deviation, subject=subject, words=words)
 
 
-def mend(nft: Nftables, families: Sequence[str], networks: Sequence[BridgeRules], difference: Difference) -> None:
+def mend(nft: Nftables, policy: ruleset.Policy, networks: Sequence[BridgeRules], difference: Difference) -> None:
     """For rules and parts, write everything static again. For an element, add all elements of the networks, or delete
     the stray one. One transaction."""
     if difference.kind == ELEMENT and difference.deviation is Deviation.STRAY:
@@ -202,9 +202,9 @@ def mend(nft: Nftables, families: Sequence[str], networks: Sequence[BridgeRules]
         # Adding the element first avoids an error if it was removed together with its bridge.
         nft.apply("".join(f"{verb} element {where} {{ {element} }}\n" for verb in ("add", "delete")))
         return
-    text = ruleset.base(ipv6="ip6" in families)
+    text = ruleset.base(policy)
     if difference.kind == PART and difference.deviation is Deviation.STRAY:
         kind, _, where = difference.subject.partition(" ")
         # The base rules first: they remove references to a stray chain from the engine's chains.
         text += (f"flush chain {where}\n" if kind == "chain" else "") + f"delete {kind} {where}\n"
-    nft.apply(text + "".join(ruleset.network_elements("add", each, tuple(families)) for each in networks))
+    nft.apply(text + "".join(ruleset.network_elements("add", each, policy.families) for each in networks))

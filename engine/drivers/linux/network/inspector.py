@@ -19,7 +19,7 @@ from engine.drivers.linux.network.joining import attachment, is_bridged, publica
 from engine.drivers.linux.network.links import Link
 from engine.drivers.linux.network.networks import VETH, LinuxNetworks, rules_of
 from engine.drivers.linux.network.nft_elements import Publication
-from engine.drivers.linux.network.ruleset import BridgeRules
+from engine.drivers.linux.network.ruleset import BridgeRules, Policy
 from engine.drivers.linux.network.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.ports.drift import Ledger, LiveEndpoint
@@ -66,7 +66,7 @@ class LinuxNetworkInspector:
 
     def _bridges(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
         differences: list[Difference] = []
-        addresses = links.all_addresses(self._kernel.route)
+        addresses = links.all_addresses(self._kernel.route, link_local=True)
         for spec in _bridged(ledger.networks):
             name = networks.bridge_name(spec)
             link = found.get(name)
@@ -122,7 +122,7 @@ class LinuxNetworkInspector:
 
     def _ports(self, ledger: Ledger) -> list[Difference]:
         """The kernel identifies a port by its host side; the target is not part of the key."""
-        wanted = {each.place: (each, owner) for each, owner in _publications(ledger)}
+        wanted = {each.place: (each, owner) for each, owner in _publications(ledger, self._kernel.options.policy)}
         found = {each.place: each for each in self._kernel.firewall.published()}
         # A container that is starting or ending may have the ports that the log holds for it.
         resting = {port for endpoint in _bridged_endpoints(ledger) for port in endpoint.join.ports}
@@ -196,7 +196,11 @@ class LinuxNetworkInspector:
                 stray = [each for each in found if each.place == difference.subject]
                 self._kernel.firewall.withdraw(stray)
             case "published port":
-                wanted = [each for each, _ in _publications(ledger) if each.place == difference.subject]
+                wanted = [
+                    each
+                    for each, _ in _publications(ledger, self._kernel.options.policy)
+                    if each.place == difference.subject
+                ]
                 self._kernel.firewall.publish(wanted)
             case _:
                 self._kernel.firewall.mend(difference, _rules((*ledger.networks, *ledger.changing)))
@@ -219,5 +223,5 @@ def _rules(specs: Sequence[NetworkSpec]) -> list[BridgeRules]:
     return [rules_of(spec) for spec in _bridged(specs)]
 
 
-def _publications(ledger: Ledger) -> list[tuple[Publication, str]]:
-    return [(each, it.container_id) for it in _bridged_endpoints(ledger) for each in publications_of(it.join)]
+def _publications(ledger: Ledger, policy: Policy) -> list[tuple[Publication, str]]:
+    return [(each, it.container_id) for it in _bridged_endpoints(ledger) for each in publications_of(it.join, policy)]

@@ -13,6 +13,7 @@ from engine.aggregates.values.endpoints import PublishedPort
 from engine.aggregates.values.network_drivers import BRIDGED
 from engine.drivers.linux.network import links, networks
 from engine.drivers.linux.network.nft_elements import Publication
+from engine.drivers.linux.network.ruleset import Policy
 from engine.drivers.ports.network import Join
 
 
@@ -56,19 +57,19 @@ def veth_name(endpoint_id: str) -> str:
     return f"veth{endpoint_id[:7]}"
 
 
-def publications_of(join: Join) -> list[Publication]:
+def publications_of(join: Join, policy: Policy) -> list[Publication]:
     """Return the elements of an endpoint's ports whose host address has a family of the endpoint. Internal networks
     publish nothing, as in moby, and neither do containers that are directly on the physical network."""
     if join.network.internal or not is_bridged(join):
         return []
     found: dict[str, Publication] = {}
-    for port in join.ports:
+    for port in (*join.ports, *(port for port in join.other_ports if is_routed(join, port))):
         address = _address_of_family(join, _version(port.host_ip))
         routed = is_routed(join, port)
-        if address and (port.host_port or routed):
+        if address and (port.host_port or routed) and (policy.ipv6 or ":" not in address):
             publication = Publication(port=port, address=address, routed=routed)
             found.setdefault(publication.place, publication)
-            if not routed and networks.trusted_interfaces(join.network):
+            if not routed and (policy.direct_routing or networks.trusted_interfaces(join.network)):
                 opened = Publication(port=port, address=address, routed=True)
                 found.setdefault(opened.place, opened)
     return list(found.values())

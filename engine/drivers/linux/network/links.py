@@ -277,23 +277,21 @@ def _links(route: socket.socket, wanted: Attributes) -> list[Link]:
     return [_link(each) for each in netlink.query(route, message, rtnl.RTM_GETLINK, dump=True)]
 
 
-def addresses_of(route: socket.socket, index: int) -> list[tuple[str, int]]:
-    """Return (address, prefix length) of a link, without IPv6 link-local ones."""
-    return _addresses(route, index).get(index, [])
+def addresses_of(route: socket.socket, index: int, *, link_local: bool = False) -> list[tuple[str, int]]:
+    """Return (address, prefix length) of a link."""
+    return all_addresses(route, index, link_local=link_local).get(index, [])
 
 
-def all_addresses(route: socket.socket) -> dict[int, list[tuple[str, int]]]:
-    """Return (address, prefix length) by the index of the link, without IPv6 link-local ones."""
-    return _addresses(route)
-
-
-def _addresses(route: socket.socket, index: int = 0) -> dict[int, list[tuple[str, int]]]:
+def all_addresses(
+    route: socket.socket, index: int = 0, *, link_local: bool = False
+) -> dict[int, list[tuple[str, int]]]:
+    """Return (address, prefix length) by the index of the link. link_local: include those of that scope."""
     message = ifaddrmsg()
     message["index"] = index
     found: dict[int, list[tuple[str, int]]] = {}
     for each in netlink.query(route, message, rtnl.RTM_GETADDR, dump=True):
         address = each.get_attr("IFA_LOCAL") or each.get_attr("IFA_ADDRESS")
-        if address and each["scope"] != rtnl.rt_scope["link"]:
+        if address and (link_local or each["scope"] != rtnl.rt_scope["link"]):
             found.setdefault(each["index"], []).append((address, each["prefixlen"]))
     return found
 

@@ -289,7 +289,7 @@ class LinuxNetworks:
         if has_ipv6 and 0 < mtu < _IPV6_MTU_MIN:
             words = f"an MTU of {mtu} is too small for IPv6, which needs {_IPV6_MTU_MIN}"
             raise PortError("create", words, fault=Fault.INVALID)
-        present = {address for address, _ in links.addresses_of(route, bridge.index)}
+        present = {address for address, _ in links.addresses_of(route, bridge.index, link_local=True)}
         namespaces.ensure_sysctls(self._settings(spec, bridge.name, has_ipv6=has_ipv6))
         requests = []
         for address, prefix_length in host_addresses(spec):
@@ -364,7 +364,10 @@ class LinuxNetworks:
         found = links.find(self._kernel.route, bridge)
         if found is None:
             return None
-        return tuple(f"{address}/{length}" for address, length in links.addresses_of(self._kernel.route, found.index))
+        addresses = links.addresses_of(self._kernel.route, found.index, link_local=True)
+        # The one that the kernel gives comes last, so that fe80::1 stays the gateway once the bridge has both.
+        addresses.sort(key=lambda each: len(each[0]) if each[0].startswith("fe80::") else 0)
+        return tuple(f"{address}/{length}" for address, length in addresses)
 
     def _host_subnets(self) -> tuple[str, ...]:
         ours: set[str] = set()

@@ -44,6 +44,19 @@ class BridgeRules(msgspec.Struct, frozen=True, kw_only=True):
     trusted: tuple[str, ...] = ()
 
 
+class Policy(msgspec.Struct, frozen=True, kw_only=True):
+    """Settings for all networks. ipv6: whether there are rules for it. direct_routing: every interface is trusted.
+    accepted_mark: (value, mask) of packets that reach any port of a container."""
+
+    ipv6: bool = True
+    direct_routing: bool = False
+    accepted_mark: tuple[int, int] | None = None
+
+    @property
+    def families(self) -> tuple[str, ...]:
+        return ("ip", "ip6") if self.ipv6 else ("ip",)
+
+
 _SETS = """
 add table {family} {table}
 add set {family} {table} bridges {{ type ifname; }}
@@ -86,9 +99,10 @@ add rule {family} {table} forward iifname @internal drop
 add rule {family} {table} forward oifname @internal drop
 add rule {family} {table} forward oifname @bridges ct status dnat accept
 add rule {family} {table} forward oifname @unprotected accept
-add rule {family} {table} forward iifname . oifname @trusted {ip} daddr . meta l4proto . th dport @opened accept
+add rule {family} {table} forward {trusted} {ip} daddr . meta l4proto . th dport @opened accept
 add rule {family} {table} forward oifname @routed {ip} daddr . meta l4proto . th dport @opened accept
 add rule {family} {table} forward oifname @routed meta l4proto {icmp} accept
+{marked}
 add rule {family} {table} forward oifname @bridges drop
 add rule {family} {table} forward iifname @bridges accept
 add rule {family} {table} forward iifgroup {plugins} accept
@@ -118,16 +132,20 @@ add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type loc
 """
 
 
-def base(*, ipv6: bool) -> str:
+def base(policy: Policy) -> str:
     """Return everything except elements, as one transaction. Sets, maps and their elements are kept; chains are
     rewritten."""
-    text = _family("ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE, mesh=MESH_LINK)
-    if ipv6:
-        text += _family("ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(table=TABLE)
+    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE, mesh=MESH_LINK)
+    if policy.ipv6:
+        text += _family(policy, "ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(table=TABLE)
     return text
 
 
-def _family(family: str, ip: str, address: str, icmp: str) -> str:
+def _family(policy: Policy, family: str, ip: str, address: str, icmp: str) -> str:
+    marked = ""
+    if policy.accepted_mark is not None:
+        value, mask = policy.accepted_mark
+        marked = f"add rule {family} {TABLE} forward oifname @bridges meta mark & {mask} == {value} accept"
     return (_SETS + _CHAINS + _RULES).format(
         family=family,
         ip=ip,
@@ -135,6 +153,8 @@ def _family(family: str, ip: str, address: str, icmp: str) -> str:
         icmp=icmp,
         table=TABLE,
         judged=JUDGED,
+        marked=marked,
+        trusted="oifname @bridges" if policy.direct_routing else "iifname . oifname @trusted",
         user=USER_CHAIN,
         plugins=PLUGIN_GROUP,
     )

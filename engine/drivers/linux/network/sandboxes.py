@@ -14,6 +14,7 @@ import socket
 from collections.abc import Mapping, Sequence
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values import endpoint_options
 from engine.aggregates.values.endpoint_options import DEFAULT_PREFIX
@@ -38,6 +39,7 @@ from engine.drivers.linux.network.joining import (
 )
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.namespaces import Owner, ReadySandbox, Veth
+from engine.drivers.linux.network.nft_elements import Publication
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.userland_proxy import Relays
 from engine.drivers.ports.network import Join
@@ -162,9 +164,13 @@ class LinuxSandboxes:
     async def route(self, container_id: ContainerID, netns_fd: int, join: Join) -> None:
         """Send the default routes of an existing sandbox through this endpoint. Idempotent."""
         if self._kernel.connects(join):
-            await self._kernel.links.call(lambda: self._reroute(netns_fd, join))
+            await self._kernel.links.call(
+                lambda: self._reroute(netns_fd, replace(join, default_route=not join.second_gateway))
+            )
 
     async def publish(self, container_id: ContainerID, join: Join) -> None:
+        if not is_bridged(join):
+            return
         self._let_go(container_id, join)
         self._hold(container_id, join, self._reserve(join))
         try:
@@ -175,7 +181,7 @@ class LinuxSandboxes:
 
     async def withdraw(self, container_id: ContainerID, join: Join) -> None:
         if is_bridged(join):
-            await self._kernel.links.call(lambda: self._kernel.firewall.withdraw(publications_of(join)))
+            await self._kernel.links.call(lambda: self._kernel.firewall.withdraw(self._publications(join)))
             self._let_go(container_id, join)
 
     async def open_between(self, join: Join) -> None:
@@ -188,7 +194,7 @@ class LinuxSandboxes:
         """After an engine restart: bind the ports of a running container again, and restore missing elements. If
         another program has bound a port in the meantime, only DNAT serves it, and the container is not affected."""
         linked = [join for join in joins if self._kernel.connects(join)]
-        publications = [each for join in linked for each in publications_of(join)]
+        publications = self._publications(*linked)
         await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
         for join in linked:
             if join.openings:
@@ -241,6 +247,9 @@ class LinuxSandboxes:
                 held.relays.append(scope)
                 nursery.start_soon(self._relays.run, scope, reservation.socket, target, name="port-relay")
 
+    def _publications(self, *joins: Join) -> list[Publication]:
+        return [each for join in joins for each in publications_of(join, self._kernel.options.policy)]
+
     def _is_relayed(self, join: Join, port: PublishedPort) -> bool:
         options = self._kernel.options
         has_dnat = options.firewall and self._kernel.uplink is None
@@ -278,7 +287,7 @@ class LinuxSandboxes:
             for join in joins:
                 if join.openings and self._is_apart(join):
                     self._open_between(join)
-            self._kernel.firewall.publish([each for join in joins for each in publications_of(join)])
+            self._kernel.firewall.publish(self._publications(*joins))
         except (OSError, PortError) as error:
             for index in made:
                 self._delete_at(index)
@@ -342,15 +351,15 @@ class LinuxSandboxes:
         _configure(netns_fd, inside, join, index)
 
     def _publish(self, join: Join) -> None:
-        hairpin = links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=True)
+        hairpin = links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=bool(join.ports))
         try:
             netlink.transact(self._kernel.route, [hairpin])
-            self._kernel.firewall.publish(publications_of(join))
+            self._kernel.firewall.publish(self._publications(join))
         except OSError as error:
             raise _join_failed(error) from error
 
     def _leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
-        self._kernel.firewall.withdraw([each for join in joins for each in publications_of(join)])
+        self._kernel.firewall.withdraw(self._publications(*joins))
         self._close_between(joins)
         for join in joins:
             # Sockets that are closing may keep a namespace for minutes. On an overlay network its address is soon

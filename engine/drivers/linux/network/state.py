@@ -25,6 +25,7 @@ from engine.drivers.linux.network.deletion import LinkDeletions
 from engine.drivers.linux.network.firewall import Disabled, Firewall, NftablesFirewall
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
+from engine.drivers.linux.network.ruleset import Policy
 from engine.drivers.ports.network import Join
 from engine.errors import Fault, PortError
 
@@ -56,6 +57,7 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
     forwarding: bool = True
     drops_strangers: bool = True
     firewall: bool = True
+    policy: Policy = Policy()
     relays: bool = True
     id_map: IdMap | None = None
     prepared: bool = True
@@ -157,8 +159,8 @@ class Kernel:
         self._route = netlink.open_socket(netlink.ROUTE)
         self._deletions = LinkDeletions()
         options = self.options
-        firewall = options.firewall
-        self._firewall = NftablesFirewall(ipv6=self.ipv6, engine_id=options.engine_id) if firewall else Disabled()
+        policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)
+        self._firewall = NftablesFirewall(policy, options.engine_id) if options.firewall else Disabled()
         if self.options.prepared:
             self.prepare()
 
