@@ -9,8 +9,10 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
+from urllib.parse import quote_plus
 
 TEXT_LENGTH_MAX = 8 << 20
+_HTML = str.maketrans({"\0": "\ufffd", '"': "&#34;", "'": "&#39;", "&": "&amp;", "<": "&lt;", ">": "&gt;"})
 _VERB = re.compile(r"%([-0]?)([0-9]{0,3})(.?)")
 
 
@@ -75,12 +77,24 @@ def _formatted(form: str, values: list[object]) -> Iterator[str]:
     yield form[position:]
 
 
+def _slice(value: str | list[object], start: int = 0, end: int | None = None) -> object:
+    """The indexes of a string count bytes."""
+    whole = value.encode(errors="surrogateescape") if isinstance(value, str) else value
+    end = len(whole) if end is None else end
+    if not 0 <= start <= end <= len(whole):
+        raise ValueError(f"index out of range: {end if end > len(whole) else start}")
+    return whole[start:end].decode(errors="replace") if isinstance(whole, bytes) else whole[start:end]
+
+
 BUILTINS: Mapping[str, Callable[..., object]] = {
     **{name: partial(_compare, getattr(operator, name)) for name in ("eq", "ne", "lt", "le", "gt", "ge")},
     "and": lambda *values: next((each for each in values if not each), values[-1]),
     "or": lambda *values: next(filter(None, values), values[-1]),
     "not": operator.not_,
     "len": len,
+    "slice": _slice,
+    "html": lambda *values: _print(*values).translate(_HTML),
+    "urlquery": lambda *values: quote_plus(_print(*values), errors="surrogateescape"),
     "print": _print,
     "println": lambda *values: joined(map(printed, values), " ") + "\n",
     "printf": lambda form, *values: joined(_formatted(form, list(values))),

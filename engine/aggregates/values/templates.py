@@ -1,29 +1,33 @@
 """Go's text/template, for the tags of logs and for the settings, secrets and configs of tasks.
 
-Supported: text, `{{ }}` with trim markers, fields, methods, functions, pipes, parentheses, literals, variables, and
-`if`, `with` and `range`. Named templates, `break` and `continue` are refused with their name. Error messages are Go's.
+Supported: text, `{{ }}` with trim markers, fields, methods, functions, pipes, parentheses, literals, variables, `if`,
+`with`, `range` with `break` and `continue`, and named templates. Error messages are Go's.
 A template's size, depth and work are limited. Pure.
 """
 
 from __future__ import annotations
 
+import enum
 import itertools
 import re
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Mapping, MutableMapping, Sequence, Sized
 from typing import NamedTuple
 
 from engine.aggregates.values.template_functions import BUILTINS, printed
 
-ABSENT = frozenset("define template block break continue".split())
 ACTIONS_MAX, ACTION_LENGTH_MAX = 4096, 4096
 DEPTH_MAX = 32
+"""Of blocks in the text, and of parentheses."""
+RUN_DEPTH_MAX = 100
+"""Of blocks and of calls of named templates together."""
 STEPS_MAX = 50_000
 """Tokens that are evaluated, and turns of loops."""
 _HEAD = re.compile(
     r"\s*(?P<otherwise>else\b\s*)?(?P<keyword>(?:if|with|range|end)\b)?"
     r"(?:\s*(?P<names>\$\w*(?:\s*,\s*\$\w*)?)\s*(?P<sign>:?=))?"
 )
+_NAMING = re.compile(r"""\s*(?P<keyword>define|template|block)\b\s*(?P<name>"(?:\\.|[^"\\])*"|`[^`]*`)?""")
 _ACTION = re.compile(
     r"""\{\{(?P<left>-\ )?(?P<body>(?>/\*.*?\*/|"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}|/\*)[^"`])*?)"""
     r"""(?P<right>\ -)?\}\}""",
@@ -50,18 +54,42 @@ class Allowance:
 
 
 class _Scope(NamedTuple):
+    """root: the fields that the whole template has got."""
+
+    root: object
     dot: object
     variables: ChainMap[str, object]
     allowance: Allowance
+    depth: int = 0
 
     def inner(self, dot: object) -> _Scope:
-        return _Scope(dot, self.variables.new_child(), self.allowance)
+        return _Scope(self.root, dot, self.variables.new_child(), self.allowance, self.depth + 1)
 
 
 class _Block(NamedTuple):
-    """From `if`, `with` or `range` to `end`. branches: each with its condition; None for `else`."""
+    """From `if`, `with` or `range` to `end`. branches: each with its condition; None for `else`. defines: the
+    name after `define` or `block`, whose only branch has no condition."""
 
     branches: list[tuple[_Action | None, list[_Part]]]
+    defines: str | None = None
+
+
+class _Inclusion(NamedTuple):
+    """`{{template "name" argument}}`."""
+
+    name: str
+    argument: _Action | None
+    line: int
+    column: int
+
+
+class _Jump(enum.Enum):
+    BREAK = "break"
+    CONTINUE = "continue"
+
+
+_Output = Generator[str, None, _Jump | None]
+"""Yields text, and returns the jump that has ended it early."""
 
 
 class Template:
@@ -73,8 +101,10 @@ class Template:
         self._type_name = type_name
         self._parts: list[_Part] = []
         self._open: list[_Block] = []
+        self._named: dict[str, list[_Part]] = {}
         self.tokens_left = STEPS_MAX
         self._parse(text)
+        self._define(name, self._parts, 1)
 
     def _parse(self, text: str) -> None:
         position, trim, line, line_start = 0, False, 1, 0
@@ -110,8 +140,13 @@ class Template:
         is_open = bool(self._open) and (word == "end" or self._open[-1].branches[-1][0] is not None)
         if (head["otherwise"] or word == "end") and not is_open:
             raise self.complain(line, "unexpected {{end}}" if word == "end" else "unexpected {{else}}")
-        if word == "end":
-            self._open.pop()
+        if naming := _NAMING.match(body):
+            self._parse_naming(naming, line, column)
+        elif word in ("break", "continue"):
+            self._parse_jump(word, line)
+        elif word == "end":
+            if (block := self._open.pop()).defines is not None:
+                self._define(block.defines, block.branches[0][1], line)
         elif word == "else":
             self._open[-1].branches.append((None, []))
         elif head["keyword"] == "end" or (head["otherwise"] and not head["keyword"]):
@@ -120,44 +155,90 @@ class Template:
             self._open[-1].branches.append((_Action(self, head, line, column), []))
         elif not head["keyword"]:
             self._add(_Action(self, head, line, column))
-        elif len(self._open) < DEPTH_MAX:
+        else:
             self._add(block := _Block([(_Action(self, head, line, column), [])]))
             self._open.append(block)
-        else:
+        if len(self._open) > DEPTH_MAX:
             raise self.complain(line, f"more than {DEPTH_MAX} nested blocks")
+
+    def _parse_naming(self, naming: re.Match[str], line: int, column: int) -> None:
+        keyword, rest = naming["keyword"], naming.string[naming.end() :].strip()
+        head = _HEAD.match(naming.string, naming.end())
+        assert head is not None, "all its parts are optional"
+        if not naming["name"] or head[0].strip() or (rest and keyword == "define"):
+            raise self.complain(line, f"unexpected {rest or '}}'!r} in {keyword} clause")
+        name = _unquoted(naming["name"])
+        if keyword != "define":
+            argument = _Action(self, head, line, column) if rest or keyword == "block" else None
+            self._add(_Inclusion(name, argument, line, column + naming.start("name")))
+        elif self._open:
+            raise self.complain(line, "unexpected <define> in command")
+        if keyword != "template":
+            self._open.append(_Block([(None, [])], name))
+
+    def _parse_jump(self, word: str, line: int) -> None:
+        around = itertools.takewhile(lambda block: block.defines is None, reversed(self._open))
+        if not any((action := block.branches[-1][0]) and action.keyword == "range" for block in around):
+            raise self.complain(line, f"{{{{{word}}}}} outside {{{{range}}}}")
+        self._add(_Jump(word))
+
+    def _define(self, name: str, parts: list[_Part], line: int) -> None:
+        """A definition of only white space gives way to another."""
+        if _is_blank(self._named.get(name, ())):
+            self._named[name] = parts
+        elif not _is_blank(parts):
+            raise self.complain(line, f'template: multiple definition of template "{name}"')
 
     def execute(self, fields: Mapping[str, object], allowance: Allowance | None = None) -> str:
         """Raises TemplateError for missing fields, failed calls, and when the allowance is used up."""
-        scope = _Scope(fields, ChainMap({"$": fields}), allowance or Allowance())
-        return "".join(self._run(self._parts, scope))
+        scope = _Scope(fields, fields, ChainMap({"$": fields}), allowance or Allowance())
+        return "".join(self._run(self._named[self._name], scope))
 
-    def _run(self, parts: Sequence[_Part], scope: _Scope) -> Iterator[str]:
+    def _run(self, parts: Sequence[_Part], scope: _Scope) -> _Output:
+        if scope.depth > RUN_DEPTH_MAX:
+            raise self.complain(1, f"exceeded maximum template depth ({RUN_DEPTH_MAX})")
         for part in parts:
+            if isinstance(part, _Jump):
+                return part
             if isinstance(part, _Block):
-                yield from self._run_block(part, scope.inner(scope.dot))
+                if jump := (yield from self._run_block(part, scope.inner(scope.dot))):
+                    return jump
+            elif isinstance(part, _Inclusion):
+                yield from self._include(part, scope)
             elif isinstance(part, _Action) and part.names:
                 part.bind(scope, part.value(scope))
             else:
                 text = part if isinstance(part, str) else printed(part.value(scope))
                 self.spend(scope, 1, len(text))
                 yield text
+        return None
 
-    def _run_block(self, block: _Block, scope: _Scope) -> Iterator[str]:
+    def _include(self, inclusion: _Inclusion, scope: _Scope) -> _Output:
+        """A named template sees none of its caller's variables."""
+        name, argument, line, column = inclusion
+        if name not in self._named:
+            raise self.failed(line, column, f'{{{{template "{name}"}}}}', f'template "{name}" not defined')
+        dot = argument.value(scope) if argument else None
+        return self._run(self._named[name], scope.inner(dot)._replace(variables=ChainMap({"$": dot})))
+
+    def _run_block(self, block: _Block, scope: _Scope) -> _Output:
         for action, parts in block.branches:
             if action is None:
-                yield from self._run(parts, scope)
-                return
+                return (yield from self._run(parts, scope))
             value = action.value(scope)
             if action.keyword == "range":
+                self.spend(scope, len(value) if isinstance(value, Mapping) else 0)  # It is sorted, also for one turn.
                 for key, item in action.elements(value):
                     action.bind(scope, key, item)
-                    yield from self._run(parts, scope.inner(item))
+                    if (yield from self._run(parts, scope.inner(item))) is _Jump.BREAK:
+                        break
+                if value:
+                    return None
             else:
                 action.bind(scope, value)
                 if value:
-                    yield from self._run(parts, scope.inner(value if action.keyword == "with" else scope.dot))
-            if value:
-                return
+                    return (yield from self._run(parts, scope.inner(value if action.keyword == "with" else scope.dot)))
+        return None
 
     def spend(self, scope: _Scope, steps: int, length: int = 0) -> None:
         left = scope.allowance
@@ -172,14 +253,14 @@ class Template:
         return TemplateError(f'template: {self._name}:{line}:{column}: executing "{self._name}" at <{at}>: {what}')
 
     def function(self, name: str, line: int) -> Call:
-        if name in ABSENT:
-            raise self.complain(line, f"{{{{{name}}}}} is not implemented")
         if name not in self._functions:
             raise self.complain(line, f'function "{name}" not defined')
         return self._functions[name]
 
     def field(self, owner: object, name: str, *, top: bool) -> object:
         """Raises KeyError with Go's message."""
+        if owner is None:
+            return None
         if isinstance(owner, Mapping):
             if name in owner:
                 return owner[name]
@@ -295,9 +376,9 @@ class _Action:
             case "variable":
                 name, dot, chain = word.partition(".")
                 held = self._home(scope, name)[name]
-                return self._chain(held, dot + chain, offset, top=name == "$") if dot else held
+                return self._chain(held, dot + chain, offset, top=held is scope.root) if dot else held
             case "fields":
-                return self._chain(scope.dot, word, offset, top=scope.dot is scope.variables["$"])
+                return self._chain(scope.dot, word, offset, top=scope.dot is scope.root)
             case _:
                 if word == ".":
                     return scope.dot
@@ -326,7 +407,11 @@ class _Action:
         return self._template.failed(self._line, self._column + offset, at, what)
 
 
-_Part = str | _Action | _Block
+_Part = str | _Action | _Block | _Inclusion | _Jump
+
+
+def _is_blank(parts: Iterable[_Part]) -> bool:
+    return all(isinstance(part, str) and (not part or part.isspace()) for part in parts)
 
 
 def _unquoted(word: str) -> str:

@@ -54,7 +54,7 @@ def test_a_tag_is_the_containers(text: str, filled: str) -> None:
         ),
         ("x{{shout .Name}}", 'template: log-tag:1: function "shout" not defined'),
         ("{{.Name", "template: log-tag:1: unclosed action"),
-        ('{{template "x"}}', "template: log-tag:1: {{template}} is not implemented"),
+        ("{{break}}", "template: log-tag:1: {{break}} outside {{range}}"),
         (
             '{{pad "x" 3000000000 0}}',
             'template: log-tag:1:2: executing "log-tag" at <pad>: error calling pad: the result is too long',

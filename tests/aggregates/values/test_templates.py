@@ -29,6 +29,12 @@ def expand(text: str) -> str:
             'default false 002|1 |"a"%',
         ),
         ('a {{- range $i := 3 -}} {{print $i 1 "."}} {{- end}}', "a0 1.1 1.2 1."),
+        ("{{range 9}}{{if eq . 1}}{{continue}}{{else if eq . 3}}{{break}}{{end}}{{.}}{{end}}!", "02!"),
+        ("{{range 2}}{{range 5}}{{.}}{{break}}{{end}}{{.}}{{end}}", "0001"),
+        ('{{template "x" .Labels}}{{define "x"}}{{.a}}{{$.b}}{{.c}}{{end}}', "xy<no value>"),
+        ('{{block "x" .Slot}}({{.}}){{end}}{{template "x"}}{{define "x"}} {{end}}', "(2)(<no value>)"),
+        ('{{define "x"}}{{with .}}{{.}} {{template "x" slice . 1}}{{end}}{{end}}{{template "x" "abc"}}', "abc bc c "),
+        ('{{urlquery "p@ss w/~"}} {{html "<&>"}}', "p%40ss+w%2F~ &lt;&amp;&gt;"),
     ],
 )
 def test_templates_yield_what_go_yields(text: str, result: str) -> None:
@@ -40,6 +46,12 @@ def test_templates_yield_what_go_yields(text: str, result: str) -> None:
     [
         ("{{if 1}}", "unexpected EOF"),
         ("{{if 1}}{{else}}{{else}}{{end}}", "unexpected {{else}}"),
+        ('{{template "x"}}', 'template "x" not defined'),
+        ('{{template "t"}}', "maximum template depth"),
+        ('{{$a := 1}}{{block "x" .}}{{$a}}{{end}}', "undefined variable"),
+        ('{{range 1}}{{block "x" .}}{{break}}{{end}}{{end}}', "outside"),
+        ('{{define "x"}}a{{end}}{{define "x"}}b{{end}}', "multiple definition"),
+        ("{{range 9999999999}}{{continue}}{{end}}", "too many steps"),
         ("{{$x}}", "undefined variable"),
         ("{{eq .Slot 2}}", "incompatible types"),
         ("{{range 9999999999}}{{end}}", "too many steps"),
@@ -56,6 +68,7 @@ def test_bad_and_endless_templates_are_refused(text: str, words: str) -> None:
 
 def test_any_text_yields_a_result_or_a_template_error() -> None:
     words = """}}{{ }}{{ }}{{end if else range with $ $a := = , . .Slot .Labels ( ) | eq lt or len printf "%s" 2 nil"""
+    words += ' define template block break continue slice html urlquery "t"'
     random = Random(1)
     for _ in range(5000):
         with contextlib.suppress(TemplateError):
