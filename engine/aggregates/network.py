@@ -26,7 +26,7 @@ from engine.aggregates.values.network_drivers import (
     OVERLAY,
     NetworkDriver,
 )
-from engine.aggregates.values.subnet import Pool, mac_address, next_address
+from engine.aggregates.values.subnet import Pool, by_family, mac_address, next_in_pools
 
 
 class NetworkCommand(Command, frozen=True, kw_only=True):
@@ -395,12 +395,11 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         container_id=command.container_id,
         dns_names=command.dns_names,
     )
-    for pool in state.settings.pools if state.settings.ipam_driver == DEFAULT_IPAM else ():
-        six = ":" in pool.subnet
+    for six, pools in by_family(state.settings.pools) if state.settings.ipam_driver == DEFAULT_IPAM else ():
         if six and not command.ipv6:
             continue
         wanted = command.ipv6_address if six else command.address
-        address = next_address(pool, taken, wanted, state.cursors.get(pool.subnet, ""))
+        pool, address = next_in_pools(pools, taken, wanted, state.cursors)
         endpoint = addressed(endpoint, state.settings, pool, address, int(pool.subnet.partition("/")[2]))
     if state.settings.driver_record.own_mac:
         only_six_is_fixed = command.ipv6_address and not command.address
@@ -414,6 +413,8 @@ def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address
     gateway = default_gateway(pool) if settings.driver == BRIDGE.name else pool.gateway
     if settings.driver == OVERLAY.name:
         gateway = ""
+        others = (each.subnet for each in settings.pools if each != pool and (":" in each.subnet) == (":" in address))
+        endpoint = replace(endpoint, other_subnets=(*endpoint.other_subnets, *others))
     if ":" in pool.subnet:
         return replace(endpoint, ipv6_address=address, ipv6_prefix_length=prefix_length, ipv6_gateway=gateway)
     gateway = "" if settings.internal else gateway

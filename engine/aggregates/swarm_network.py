@@ -21,14 +21,15 @@ from engine.aggregates.values.subnet import Pool
 
 
 class Guest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A plain container on an attachable network. wanted: addresses that its user chose. names: in DNS; none while it
-    does not run. The leader sets either addresses or error."""
+    """A plain container on an attachable network. wanted, mac_address: what its user chose. names: in DNS; none while
+    it does not run. The leader sets either addresses or error."""
 
     node_id: NodeID
     wanted: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     error: str = ""
+    mac_address: str = ""
 
 
 class SwarmNetworkCommand(Command, frozen=True, kw_only=True):
@@ -56,6 +57,7 @@ class ReportGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
     node_id: NodeID
     wanted: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
+    mac_address: str = ""
 
 
 class AllocateGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
@@ -191,7 +193,8 @@ def _guest(known: Guest | None, command: ReportGuest | AllocateGuest | ReleaseGu
         return known
     if isinstance(command, ReleaseGuest):
         return None
-    return replace(known or Guest(node_id=command.node_id, wanted=command.wanted), names=command.names)
+    guest = known or Guest(node_id=command.node_id, wanted=command.wanted, mac_address=command.mac_address)
+    return replace(guest, names=command.names)
 
 
 DECIDER: Decider[SwarmNetworkState] = Decider(

@@ -37,13 +37,14 @@ class TaskReports(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class GuestReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A plain container is on a network, or has left it. network: its name or id. See `Guest` for wanted and names."""
+    """A plain container is on a network, or has left it. network: its name or id. See `Guest` for the rest."""
 
     network: ShortText
     container_id: GuestName
     wanted: Annotated[tuple[GuestAddress, ...], msgspec.Meta(max_length=2)] = ()
     names: Annotated[tuple[GuestName, ...], msgspec.Meta(max_length=NAMES_MAX)] = ()
     has_left: bool = False
+    mac_address: GuestAddress = ""
 
 
 class GuestAnswer(msgspec.Struct, frozen=True, array_like=True, tag=True):

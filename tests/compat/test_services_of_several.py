@@ -150,6 +150,28 @@ def test_plain_containers_attach_to_an_overlay_and_to_nothing_else(hosts: Hosts)
     worker.cli("rm", "-f", "guest")
 
 
+def test_an_overlay_has_several_subnets_and_guests_with_their_own_mac_address(hosts: Hosts) -> None:
+    """SWM-24, NET-31. The first subnet has room for the VIP alone."""
+    manager, worker, mac = hosts[0], hosts[3], "02:00:00:00:be:ef"
+    subnets = ("--subnet=10.7.1.0/30", "--subnet=10.7.2.0/30", "--subnet=10.7.3.0/30")
+    manager.cli("network", "create", "-d", "overlay", "--attachable", *subnets, "wide")
+    create(manager, "web", *on(manager), "--network", "wide", "--hostname", "task")
+    (task,) = running(manager, "web", 1)
+    assert task["NetworksAttachments"][0]["Addresses"][0].endswith(".2/30")
+    run = ("run", "-d", "--network", "wide", "--mac-address")
+    worker.cli(*run, mac.upper(), "--name", "guest", "busybox", "sleep", "999")
+    worker.wait_for(lambda: answers(worker, "guest", "web", 1) == {"task"})
+    assert mac in manager.out("exec", container(task), "cat", "/proc/net/arp")
+    for other, words in (
+        (mac, "already in use"),
+        ("02:42:0a:07:02:02", "reserved for"),
+        ("00:00:00:00:00:00", "invalid"),
+        ("02:00:00:00:00:01", "no available addresses"),
+    ):
+        assert words in manager.cli(*run, other, "busybox", check=False).stderr
+    worker.cli("rm", "-f", "guest")
+
+
 def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
     """SWM-20, SWM-21."""
     manager, worker, drained = hosts[0], hosts[3], node_id(hosts[1])

@@ -53,6 +53,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ipv6_gateway: str = ""
     dns_names: tuple[str, ...] = ()
     link: PluginLink | None = None
+    other_subnets: tuple[str, ...] = ()
+    """Of its overlay network. They are on the same link."""
 
     @property
     def source(self) -> str:
@@ -60,7 +62,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def routes(self) -> tuple[Route, ...]:
-        return self.link.routes if self.link is not None else ()
+        if self.link is not None:
+            return self.link.routes
+        return tuple(Route(destination=subnet) for subnet in self.other_subnets)
 
     @property
     def has_gateway(self) -> bool:

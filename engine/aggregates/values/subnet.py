@@ -7,6 +7,7 @@ Source: moby daemon/libnetwork/ipams/defaultipam, ipamutils, daemon/network.go (
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import ipaddress
@@ -171,6 +172,32 @@ def next_address(pool: Pool, taken: Collection[str], wanted: str, cursor: str) -
         if (address := written(number)) not in reserved:
             return address
     raise Rejected(Reason.UNAVAILABLE, "no available addresses on this pool")
+
+
+def pool_of(pools: Sequence[Pool], address: str) -> Pool | None:
+    """Return None if no pool contains the address, or if it is malformed."""
+    try:
+        parsed = ipaddress.ip_address(address)
+    except ValueError:
+        return None
+    return next((pool for pool in pools if parsed in ipaddress.ip_network(pool.subnet, strict=False)), None)
+
+
+def by_family(pools: Sequence[Pool]) -> list[tuple[bool, list[Pool]]]:
+    """Return (whether it is IPv6, its pools) for each family that has some, IPv4 first."""
+    return [(six, own) for six in (False, True) if (own := [pool for pool in pools if (":" in pool.subnet) == six])]
+
+
+def next_in_pools(
+    pools: Sequence[Pool], taken: Collection[str], wanted: str, cursors: Mapping[str, str]
+) -> tuple[Pool, str]:
+    """Like `next_address`, in the pool that contains the wanted address, or else in the first that is not full. pools:
+    of one family, at least one. cursors: by subnet."""
+    *first, last = [pool_of(pools, wanted) or pools[0]] if wanted else pools
+    for pool in first:
+        with contextlib.suppress(Rejected):
+            return pool, next_address(pool, taken, "", cursors.get(pool.subnet, ""))
+    return last, next_address(last, taken, wanted, cursors.get(last.subnet, ""))
 
 
 @functools.lru_cache(maxsize=256)

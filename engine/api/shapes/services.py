@@ -13,6 +13,7 @@ from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import Phase, TaskState, container_of
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.aggregates.values.service import ServiceSpec
+from engine.aggregates.values.subnet import pool_of
 from engine.api.shapes.nodes import generic_resources
 from engine.api.shapes.swarm import meta
 from engine.api.shapes.times import rfc3339_nano
@@ -119,8 +120,8 @@ class ServiceShapes:
 
     def _with_prefixes(self, network_id: str, addresses: Sequence[str]) -> list[str]:
         network = self._views.networks.get(network_id)
-        pairs = zip(addresses, network.pools if network is not None else (), strict=False)
-        return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs]
+        pairs = ((address, pool_of(network.pools, address)) for address in addresses if network is not None)
+        return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs if pool is not None]
 
 
 def desired_state(task: TaskState, service: ServiceState) -> str:

@@ -5,6 +5,7 @@ Only the leader allocates, one transaction after the other, so its views show al
 
 from __future__ import annotations
 
+import ipaddress
 import itertools
 from collections.abc import Iterable, Sequence
 
@@ -13,10 +14,17 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Reason, Rejected
 from engine.aggregates.node import NumberNode
 from engine.aggregates.service import AllocateService, ServiceState
-from engine.aggregates.swarm_network import AllocateGuest, ReleaseGuest, SwarmNetworkState
+from engine.aggregates.swarm_network import AllocateGuest, Guest, ReleaseGuest, SwarmNetworkState
 from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.service import PortConfig
-from engine.aggregates.values.subnet import Pool, next_address
+from engine.aggregates.values.subnet import (
+    Pool,
+    by_family,
+    mac_address,
+    next_in_pools,
+    parse_mac_address,
+    pool_of,
+)
 from engine.planning.services.draft import Draft
 from engine.planning.services.networks import NODE_NETWORKS
 from engine.projections.cluster import ClusterViews
@@ -39,19 +47,21 @@ class AddressBook:
         for network_id in network_ids:
             network = None if network_id in NODE_NETWORKS else self._views.networks.find(network_id)
             if network is not None and network.pools:
-                found[network_id] = tuple(self._next(network, pool, wanted) for pool in network.pools)
+                found[network_id] = tuple(self._next(network, pools, wanted) for _, pools in by_family(network.pools))
         return found
 
-    def _next(self, network: SwarmNetworkState, pool: Pool, wanted: Sequence[str]) -> str:
+    def _next(self, network: SwarmNetworkState, pools: Sequence[Pool], wanted: Sequence[str]) -> str:
+        """pools: of one family."""
         if network.id not in self._taken:
             self._taken[network.id] = taken_addresses(self._views, network)
-        chosen = next((address for address in wanted if (":" in address) == (":" in pool.subnet)), "")
+        chosen = next((address for address in wanted if (":" in address) == (":" in pools[0].subnet)), "")
         if "%" in chosen:  # Python accepts the zone of an IPv6 address, and the kernels of the other nodes do not.
             raise Rejected(Reason.INVALID, f"network {network.name}: invalid IPv6 address: {chosen}")
         try:
-            address = next_address(pool, self._taken[network.id], chosen, self._cursors.get(pool.subnet, ""))
+            pool, address = next_in_pools(pools, self._taken[network.id], chosen, self._cursors)
         except Rejected as error:
-            raise Rejected(error.reason, f"network {network.name} ({pool.subnet}): {error.message}") from error
+            subnets = ", ".join(each.subnet for each in pools)
+            raise Rejected(error.reason, f"network {network.name} ({subnets}): {error.message}") from error
         self._taken[network.id].add(address)
         self._cursors[pool.subnet] = address
         return address
@@ -114,6 +124,7 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
     """Give addresses to the network's new guests, and release those of removed nodes."""
     book = AddressBook(views)
     commands: list[Command] = []
+    macs = {guest.mac_address for guest in network.guests.values() if guest.addresses}
     for key, guest in network.guests.items():
         if len(commands) == GUESTS_AT_ONCE:
             break
@@ -121,11 +132,28 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
             commands.append(ReleaseGuest(network_id=network.id, container_id=key, node_id=guest.node_id))
         elif network.pools and not (guest.addresses or guest.error):
             try:
+                if guest.mac_address:
+                    _check_mac_address(network, guest, macs)
                 addresses = book.take([network.id], guest.wanted)[network.id]
+                macs.add(guest.mac_address)
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, addresses=addresses))
             except Rejected as error:
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, error=error.message))
     return tuple(commands)
+
+
+def _check_mac_address(network: SwarmNetworkState, guest: Guest, taken: set[str]) -> None:
+    """A guest must not get the frames of another container, present or future. To VXLAN, all zeros means every
+    unknown address. Raises Rejected."""
+    mac = guest.mac_address
+    words, packed = f"network {network.name}: MAC address {mac}", bytes.fromhex(parse_mac_address(mac).replace(":", ""))
+    owner = str(ipaddress.IPv4Address(packed[2:]))
+    if mac != packed.hex(":") or not any(packed):
+        raise Rejected(Reason.INVALID, f"{words} is invalid")
+    if mac in taken:
+        raise Rejected(Reason.FORBIDDEN, f"{words} is already in use")
+    if mac == mac_address(owner, b"") and pool_of(network.pools, owner) and owner not in guest.wanted[:1]:
+        raise Rejected(Reason.FORBIDDEN, f"{words} is reserved for the container with the address {owner}")
 
 
 def plan_numbers(views: ClusterViews, now: int) -> tuple[Command, ...]:

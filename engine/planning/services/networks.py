@@ -26,6 +26,8 @@ from engine.projections.cluster import ClusterViews
 NODE_NETWORKS = frozenset({"host", "bridge"})
 """Every node has these. In a spec, their names stand for their ids."""
 FIRST_VNI = 4096
+SUBNETS_MAX = 64
+"""Each container has a route to each."""
 VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
 
@@ -43,8 +45,7 @@ def create_swarm_network(
         require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
         if not enable_ipv4:
             raise Rejected(Reason.INVALID, "IPv4 cannot be disabled in a Swarm scoped network")
-        if len(pools) > len({":" in pool.subnet for pool in pools}):
-            raise unsupported("overlay networks with several subnets of one family")
+        require(len(pools) <= SUBNETS_MAX, f"a network can have at most {SUBNETS_MAX} subnets")
         pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=_space(views))
         vni = _vni(views, options.get(VNI_OPTION, ""))
         if plugin is None:

@@ -49,7 +49,7 @@ class OverlayPlan:
 
     def tunnel(self, others: Mapping[NodeID, DataPeer]) -> Tunnel:
         remotes = {
-            address: (mac_address(member.addresses[0], b""), others[member.node_id])
+            address: (_mac_of(member), others[member.node_id])
             for member in self._members
             if member.node_id in others
             for address in member.addresses
@@ -62,6 +62,10 @@ class OverlayPlan:
             is_encrypted=is_encrypted(network.settings.options),
             remotes=remotes,
         )
+
+
+def _mac_of(member: Backend | Guest) -> str:
+    return (member.mac_address if isinstance(member, Guest) else "") or mac_address(member.addresses[0], b"")
 
 
 def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:

@@ -203,7 +203,12 @@ class Dispatcher:
                 others = sum(guest.node_id == node_id for other, guest in network.guests.items() if other != key)
                 require(others < GUESTS_MAX, f"a node can have at most {GUESTS_MAX} containers on a network")
                 command = ReportGuest(
-                    network_id=network.id, container_id=key, node_id=node_id, wanted=report.wanted, names=report.names
+                    network_id=network.id,
+                    container_id=key,
+                    node_id=node_id,
+                    wanted=report.wanted,
+                    names=report.names,
+                    mac_address=report.mac_address,
                 )
             await self._log.execute(command, cause=cause)
         except Rejected as error:

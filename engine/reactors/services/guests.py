@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Reason, Rejected
@@ -17,10 +18,11 @@ from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.aggregates.values.subnet import parse_mac_address
 from engine.peers.task_frames import ADDRESS_LENGTH_MAX, NAME_LENGTH_MAX, NAMES_MAX, GuestAnswer, GuestReport
 from engine.planning.services.containers import with_addresses
 from engine.planning.services.items import Assigned, NetworkItem
-from engine.planning.services.specs import require, unsupported
+from engine.planning.services.specs import require
 from engine.reactors.base import ReactorContext
 from engine.reactors.services.router import Router
 from engine.reactors.services.waiting import Notifier
@@ -49,7 +51,8 @@ class Guests:
         after the block unless it has those endpoints then. Raises Rejected and PortError."""
         ipam = config.ipam_config or EndpointIPAMConfig()
         wanted = tuple(each[:ADDRESS_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
-        report = GuestReport(network[:NAME_LENGTH_MAX], container_id, wanted)
+        config = replace(config, mac_address=config.mac_address and parse_mac_address(config.mac_address))
+        report = GuestReport(network[:NAME_LENGTH_MAX], container_id, wanted, mac_address=config.mac_address)
         self._asked[report] = None
         self._changed.notify()
         try:
@@ -66,8 +69,8 @@ class Guests:
             if not network.vni:
                 return {network.name: config}
             require(len(config.aliases or ()) <= ALIASES_MAX, f"at most {ALIASES_MAX} aliases are allowed")
-            if config.mac_address:
-                raise unsupported("custom MAC addresses on overlay networks")
+            if network.guests[report.container_id].mac_address != config.mac_address:
+                raise Rejected(Reason.CONFLICT, f"the container is on network {network.name} with another MAC address")
             outward = {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)} if network.needs_gateway else {}
             return {network.name: with_addresses(config, network.guests[report.container_id].addresses), **outward}
         raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")

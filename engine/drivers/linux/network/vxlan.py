@@ -78,7 +78,7 @@ class VxlanLink:
 
     def set_neighbours(self, wanted: Mapping[str, tuple[str, str]]) -> None:
         """wanted: for each inner address, its MAC address and the outer address ("" if frames never leave for it)."""
-        stale = [(address, *way) for address, way in self._neighbours.items() if address not in wanted]
+        stale = [(address, *way) for address, way in self._neighbours.items() if wanted.get(address) != way]
         fresh = [(address, *way) for address, way in wanted.items() if self._neighbours.get(address) != way]
         for kind, changes in ((rtnl.RTM_DELNEIGH, stale), (rtnl.RTM_NEWNEIGH, fresh)):
             requests = [self._entry(kind, socket.AF_BRIDGE, outer, mac) for _, mac, outer in changes if outer]
