@@ -55,9 +55,13 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     ports: tuple[PortConfig, ...] = ()
     is_unhealthy: bool = False
     """It still runs, but is being stopped because of its health check."""
+    ipv6_ports: tuple[str, ...] = ()
+    """The targets of the mesh's ports on which it answers IPv6, as `80/tcp`. Only more of them are news, so that a task
+    cannot fill the log."""
 
     def follows(self, earlier: Observation) -> bool:
-        return (self.phase.rank, self.is_unhealthy) > (earlier.phase.rank, earlier.is_unhealthy)
+        now, before = ((each.phase.rank, each.is_unhealthy, len(each.ipv6_ports)) for each in (self, earlier))
+        return now > before
 
 
 class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -171,6 +171,8 @@ def node_addresses(
     listen_ip = _resolve(listen_host, interfaces, _BAD_LISTEN, any_address=True)
     advertise_ip, advertise_port = _advertised(wishes.advertise, listen_port, interfaces, reached_by)
     data_path = _resolve(wishes.data_path, interfaces, _BAD_DATA_PATH) if wishes.data_path else ""
+    if listen_ip == ANY_ADDRESS and ":" in advertise_ip:
+        listen_ip = "::"  # To Go, and so to Docker's users, 0.0.0.0 means both families.
     local = listen_ip
     if ipaddress.ip_address(listen_ip).is_unspecified:
         local = advertise_ip if advertise_ip in _all(interfaces) else reached_by or _local(interfaces)

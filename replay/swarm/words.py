@@ -87,6 +87,8 @@ def _of_services(event: Event) -> str:
         case task.TaskWanted():
             verb = {task.Phase.RUNNING: "start", task.Phase.SHUTDOWN: "shut down"}.get(event.desired, "go")
             return f"told to {verb}: {event.reason}"
+        case task.TaskReported(seen=seen) if seen.ipv6_ports and not (seen.error or seen.is_unhealthy):
+            return f"{seen.phase.value}, and listening on IPv6"
         case task.TaskReported(seen=seen) | task.TaskEnded(seen=seen):
             return f"{seen.phase.value}: {seen.error}" if seen.error else seen.phase.value
         case _:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import select
 import signal
 import socket
 from collections.abc import Iterator
@@ -15,7 +16,21 @@ import pytest
 from engine.drivers.linux.network import namespaces
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
-from tests.support.services import OUTSIDE, WEB, add_client, ask, container, create, remove_all, running, tasks
+from tests.support.services import (
+    OUTSIDE,
+    OUTSIDE6,
+    WEB,
+    WEB6,
+    add_client,
+    add_ipv6,
+    address6,
+    ask,
+    container,
+    create,
+    remove_all,
+    running,
+    tasks,
+)
 from tests.support.swarm import Hosts, node_id, nodes, running_hosts
 
 pytestmark = pytest.mark.root
@@ -26,6 +41,7 @@ def swarm() -> Iterator[Hosts]:
     with running_hosts(4) as made:
         for engine in made.engines:
             engine.load_busybox()
+        add_ipv6(made)
         made.make_swarm(3)
         add_client(made)
         made[0].cli("network", "create", "-d", "overlay", "--attachable", "--ipv6", "net")
@@ -96,6 +112,7 @@ def test_the_mesh_keeps_the_address_of_the_client(hosts: Hosts) -> None:
     for engine in hosts.engines:
         assert engine.wait_for(lambda: ask(hosts.switch, hosts.address(engine), 8080))[2] == OUTSIDE
         engine.wait_for(lambda: ask(engine.name, "127.0.0.1", 8080))
+        engine.wait_for(lambda: ask(hosts.switch, address6(hosts, engine), 8080))  # The task has only IPv4.
         engine.wait_for(lambda: ask(engine.name, hosts.address(hosts[1]), 8080))
         engine.wait_for(lambda: answers(hosts[3], container(task), f"{hosts.address(engine)}:8080", 1))
     with standing_in(hosts.switch), socket.socket(type=socket.SOCK_DGRAM) as client:
@@ -105,18 +122,38 @@ def test_the_mesh_keeps_the_address_of_the_client(hosts: Hosts) -> None:
         echo_through_each_node(hosts, client, *running(hosts[0], "web", 1))  # The same flows move to the new task.
 
 
+def test_the_mesh_keeps_the_address_of_a_client_with_ipv6(hosts: Hosts) -> None:
+    """WIN-23."""
+    create(hosts[0], "web", *on(hosts[3]), "-p", "8080:80", "-p", "5353:53/udp", "--restart-delay", "0s", script=WEB6)
+    (task,) = running(hosts[0], "web", 1)
+    with standing_in(hosts.switch), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as client:
+        echo_through_each_node(hosts, client, task)
+        hosts[3].cli("rm", "-f", container(task))
+        hosts[0].wait_for(lambda: len(tasks(hosts[0], "web")) == 2)
+        echo_through_each_node(hosts, client, *running(hosts[0], "web", 1))
+    for engine in hosts.engines:
+        engine.wait_for(lambda: ask(hosts.switch, address6(hosts, engine), 8080)[2:] == [f"[{OUTSIDE6}]"])
+        engine.wait_for(lambda: ask(engine.name, "::1", 8080))
+        engine.wait_for(lambda: ask(engine.name, address6(hosts, hosts[1]), 8080))
+
+
 def echo_through_each_node(hosts: Hosts, client: socket.socket, task: dict[str, Any]) -> None:
+    """The replies are longer than the MTU."""
+    six = client.family == socket.AF_INET6
     pid = task["Status"]["ContainerStatus"]["PID"]
     with open(f"/proc/{pid}/ns/net") as there, open("/proc/thread-self/ns/net") as home:
         with namespaces.entered(there.fileno(), home.fileno()):
-            server = socket.socket(type=socket.SOCK_DGRAM)
+            server = socket.socket(client.family, socket.SOCK_DGRAM)
 
     def echoes(entry: tuple[str, int]) -> bool:
+        while late := select.select([server, client], [], [], 0)[0]:
+            late[0].recv(1)
         with contextlib.suppress(TimeoutError):
             client.sendto(b"?", entry)
             _, sender = server.recvfrom(9)
-            server.sendto(sender[0].encode(), sender)
-            return client.recvfrom(99) == (OUTSIDE.encode(), entry)
+            server.sendto(sender[0].encode().ljust(2000), sender)
+            reply, source = client.recvfrom(2000)
+            return (reply.decode().strip(), source[:2]) == (OUTSIDE6 if six else OUTSIDE, entry)
         return False
 
     with server:
@@ -124,7 +161,7 @@ def echo_through_each_node(hosts: Hosts, client: socket.socket, task: dict[str, 
         server.settimeout(0.3)
         client.settimeout(0.3)
         for engine in hosts.engines:
-            engine.wait_for(lambda: echoes((hosts.address(engine), 5353)))
+            engine.wait_for(lambda: echoes((address6(hosts, engine) if six else hosts.address(engine), 5353)))
 
 
 def test_plain_containers_attach_to_an_overlay_and_to_nothing_else(hosts: Hosts) -> None:

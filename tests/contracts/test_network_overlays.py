@@ -8,8 +8,10 @@ import select
 import socket
 import subprocess
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
@@ -17,11 +19,22 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.networks import bridge_name
-from engine.drivers.linux.network.overlay_rules import mesh_mac, mesh_rules
+from engine.drivers.linux.network.overlay_rules import IPV6, mesh_mac, mesh_rules
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.wireguard import wireguard_family
 from engine.drivers.ports.network import NetworkSpec
-from tests.support.netns import HOST_ADDRESS, OUTSIDE_ADDRESS, World, link_names, open_world, running
+from engine.drivers.ports.swarm import Overlays
+from tests.support.netns import (
+    HOST_ADDRESS,
+    HOST_ADDRESS6,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_ADDRESS6,
+    Container,
+    World,
+    link_names,
+    open_world,
+    running,
+)
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
 NETWORK = NetworkSpec(network_id=NetworkID("z" * 25), name="net", driver="overlay", internal=True)
@@ -154,3 +167,87 @@ async def test_the_bridge_forgets_an_address_that_has_left_another_node() -> Non
         await world.ask_tcp(near.fd, "10.0.1.2", 80, within_s=30)
         assert await near.overlays.apply(replace(path, tunnels=(replace(path.tunnels[0], remotes={}),))) == {}
         assert far.endpoint.mac_address not in subprocess.check_output(["bridge", "fdb"], text=True)
+
+
+async def publish_ipv6(world: World, gateway: NetworkSpec, task: Container) -> tuple[Overlays, frozenset[str]]:
+    """Publish port 80, on which the task listens with both families, as 8080 and 8081. Return what is admitted."""
+    overlays, endpoint = world.networking.overlays(), task.joins[0].endpoint
+    for port, address in ((80, "::"), (81, "::1"), (82, "0.0.0.0"), (83, "::")):
+        await world.serve_tcp(task.netns_fd, port, address=address)
+    ports = tuple(MeshPort(protocol="tcp", port=port, target_port=80, local=(endpoint,)) for port in (8080, 8081))
+    mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+    mesh = replace(mesh, ipv6_ports=ports, bridge_has_ipv6=bool(task.address6))
+    assert await overlays.apply(DataPath(own=DataPeer(1, HOST_ADDRESS), port=4789, mesh=mesh)) == {}
+    return overlays, await overlays.admit_ipv6(task.netns_fd, endpoint, {"80/tcp", "80/udp", "81/tcp", "82/tcp"})
+
+
+@pytest.mark.parametrize("case", ["bridge with IPv6", "no relays", "no forwarding", "port taken"])
+async def test_the_mesh_routes_ipv6_where_the_host_allows_it(case: str) -> None:
+    """WIN-23."""
+    routes = case != "no forwarding"
+    async with open_world(NetworkingOptions(pool_size=1, relays=case != "no relays", forwarding=routes)) as world:
+        gateway = await world.network(18, ipv6=case == "bridge with IPv6")
+        with socket.create_server(("::", 8081 if case == "port taken" else 0), family=socket.AF_INET6):
+            overlays, admitted = await publish_ipv6(world, gateway, await world.container(gateway, 2))
+        assert admitted == ({"80/tcp"} if routes else set())
+        assert (OUTSIDE_ADDRESS6 in await world.ask_tcp(world.outside_fd, HOST_ADDRESS6, 8080, within_s=30)) == routes
+        assert case != "port taken" or not await world.reaches(world.outside_fd, HOST_ADDRESS6, 8081)
+        assert await overlays.host_addresses() == {HOST_ADDRESS, HOST_ADDRESS6}
+        assert await overlays.apply(DataPath()) == {}
+
+
+async def test_ipv6_in_the_mesh_opens_no_other_way() -> None:
+    async with open_world() as world:
+        gateway = await world.network(18)
+        task = await world.container(gateway, 2)
+        overlays, _ = await publish_ipv6(world, gateway, task)
+        assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS6, 8080, within_s=30) == f"80 {OUTSIDE_ADDRESS6}"
+        assert not await world.reaches(world.outside_fd, IPV6.of_task(task.joins[0].endpoint), 83)
+        with pytest.raises(OSError, match="unreachable"):
+            await world.ask_tcp(task.netns_fd, OUTSIDE_ADDRESS6, 22)
+        own_route = "ip -6 route add default via fe80::1 dev eth0".split()
+        await world.inside(task.netns_fd, lambda: subprocess.run(own_route, check=True))
+        for place, address in ((-1, HOST_ADDRESS6), (world.outside_fd, OUTSIDE_ADDRESS6)):
+            await world.serve_tcp(place, 22, address="::")
+            assert not await world.reaches(task.netns_fd, address, 22)
+        assert await overlays.apply(DataPath()) == {}
+        assert Path(f"/proc/sys/net/ipv6/conf/{bridge_name(gateway)}/disable_ipv6").read_text() == "1\n"
+
+
+async def test_a_host_keeps_the_route_that_its_router_has_advertised() -> None:
+    def advertise() -> None:
+        subprocess.run("ip address replace fe80::9/64 dev uplink nodad".split(), check=True)
+        with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as router:
+            router.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+            router.sendto(
+                bytes.fromhex("8600000040000708") + bytes(8), ("ff02::1", 0, 0, socket.if_nametoindex("uplink"))
+            )
+
+    def has_route() -> bool:
+        return b"proto ra" in subprocess.check_output(["ip", "-6", "route", "show", "default"])
+
+    async with open_world() as world:
+        with trio.fail_after(30):
+            while not has_route():
+                with contextlib.suppress(OSError):  # The link is not ready yet.
+                    await world.inside(world.outside_fd, advertise)
+                await trio.sleep(0.05)
+        gateway = await world.network(18)
+        overlays, admitted = await publish_ipv6(world, gateway, await world.container(gateway, 2))
+        assert admitted
+        assert has_route()
+        await overlays.apply(DataPath())
+
+
+async def test_a_node_without_a_key_takes_no_clients_for_an_encrypted_mesh() -> None:
+    async with open_world() as world:
+        gateway, overlays = await world.network(18), world.networking.overlays()
+        ports = (MeshPort(protocol="tcp", port=80, target_port=80, remote={2: 1}),)
+        mesh = Mesh(vni=4096, mtu=1390, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        path = DataPath(own=DataPeer(1, HOST_ADDRESS), peers=(DataPeer(2, OUTSIDE_ADDRESS),), port=4789)
+        assert "no WireGuard" in (await overlays.apply(replace(path, mesh=replace(mesh, is_encrypted=True))))["80/tcp"]
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 80, within_s=30)
+        with udp() as client, pytest.raises(PermissionError):
+            client.sendto(tunneled(4096, mesh_mac(2), "10.0.1.1", "240.0.0.2"), (OUTSIDE_ADDRESS, 4789))
+        await overlays.apply(DataPath())

@@ -21,7 +21,9 @@ printf '#!/bin/sh\necho; echo %s ${VERSION:-1} $REMOTE_ADDR\n' $(hostname) > cgi
 httpd -p 0.0.0.0:80; touch /tmp/up; echo serving; trap exit TERM; sleep 9999 & wait"""
 """Answers with its hostname, $VERSION, and the client's address."""
 HEALTHY = ("--health-cmd", "test -e /tmp/up", "--health-start-period", "10m", "--health-start-interval", "100ms")
-OUTSIDE = "10.99.7.200"
+WEB6 = WEB.replace("0.0.0.0:80", "80")
+"""Listens on both families, and writes addresses in brackets."""
+OUTSIDE, OUTSIDE6 = "10.99.7.200", "2001:db8:7::200"
 
 
 def create(engine: Engine, name: str, *flags: str, script: str = WEB) -> str:
@@ -58,6 +60,17 @@ def add_client(hosts: Hosts) -> None:
     subprocess.run(["ip", "-n", hosts.switch, "address", "replace", f"{OUTSIDE}/24", "dev", "br0"], check=True)
 
 
+def add_ipv6(hosts: Hosts) -> None:
+    """Give each host its `address6`, and the switch OUTSIDE6."""
+    places = [(engine.name, address6(hosts, engine), "eth0") for engine in hosts.engines]
+    for namespace, address, link in (*places, (hosts.switch, OUTSIDE6, "br0")):
+        subprocess.run(["ip", "-n", namespace, "address", "add", f"{address}/64", "dev", link, "nodad"], check=True)
+
+
+def address6(hosts: Hosts, engine: Engine) -> str:
+    return f"2001:db8:7::{hosts.engines.index(engine) + 1}"
+
+
 def ask(namespace: str, address: str, port: int, path: str = "/") -> list[str]:
     """Return the words of the answer of WEB; none if the request fails."""
     with standing_in(namespace):
@@ -72,14 +85,14 @@ def ask(namespace: str, address: str, port: int, path: str = "/") -> list[str]:
 
 def leftovers(engine: Engine) -> list[str]:
     """Return the containers, devices, rules and files of services on a node."""
-    kernel = engine.in_namespace("sh", "-c", "ip -br link; ip rule; nft list tables").stdout
+    kernel = engine.in_namespace("sh", "-c", "ip -br link; ip rule; ip -6 rule; ip -6 route; nft list tables").stdout
     folders = (
         engine.exec_root / "tasks",
         Path("/dev/shm", f"ishmael-tasks-{(engine.data_root / 'engine-id').read_text().strip()}"),
     )
     return [
         *(row["Names"][0] for row in engine.json("/containers/json?all=1")),
-        *re.findall(r"^(?:vx|ob|wg)-\w+|lookup 4789|ishmael_\w+", kernel, re.MULTILINE),
+        *re.findall(r"^(?:vx|ob|wg)-\w+|^fd5c:\S+|lookup 4789|ishmael_\w+", kernel, re.MULTILINE),
         *(str(folder) for folder in folders if folder.exists()),
     ]
 

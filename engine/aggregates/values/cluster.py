@@ -204,3 +204,5 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     """Public, for encrypted networks; b"" if the node's kernel has no WireGuard."""
     generic_resources: Mapping[str, int] = {}
     csi: tuple[CsiNode, ...] = ()
+    other_addresses: tuple[str, ...] = ()
+    """Of its host, besides data_address. The routing mesh treats clients that are nodes differently."""

@@ -9,12 +9,15 @@ import msgspec
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import NetworkID
 
+ADDRESSES_MAX = 16
+"""How many of its host's other addresses a node reports for each family."""
 VirtualIPs = Mapping[str, tuple[str, ...]]
 """A virtual address, and the addresses of the same family that get its connections in turn."""
 
 
 class DataPeer(msgspec.Struct, frozen=True, array_like=True):
-    """A node. number: 1 to 65534, unique in the cluster. address: IPv4. key: public, for WireGuard; or b""."""
+    """A node. number: 1 to 65534, unique in the cluster. address: of the same family for all nodes. key: public, for
+    WireGuard; or b""."""
 
     number: int
     address: str
@@ -49,7 +52,8 @@ class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
 
 class Mesh(msgspec.Struct, frozen=True, kw_only=True):
     """The routing mesh. bridge, subnet: of the gateway bridge. hidden: subnets of clients whose address may mean
-    another host where the task runs; tasks see this node's address instead."""
+    another host where the task runs; tasks see this node's address instead. ipv6_ports: the ports with only those tasks
+    that answer IPv6; None if no node has IPv6. bridge_has_ipv6: its user has given the gateway bridge such a subnet."""
 
     vni: int
     mtu: int
@@ -57,6 +61,9 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True):
     subnet: str
     ports: tuple[MeshPort, ...]
     hidden: tuple[str, ...] = ()
+    is_encrypted: bool = False
+    ipv6_ports: tuple[MeshPort, ...] | None = None
+    bridge_has_ipv6: bool = False
 
 
 class DataPath(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,3 +74,8 @@ class DataPath(msgspec.Struct, frozen=True, kw_only=True):
     port: int = 0
     tunnels: tuple[Tunnel, ...] = ()
     mesh: Mesh | None = None
+
+    @property
+    def links(self) -> tuple[Tunnel | Mesh, ...]:
+        """All that has a VNI."""
+        return (*self.tunnels, self.mesh) if self.mesh else self.tunnels

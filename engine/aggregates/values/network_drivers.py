@@ -56,7 +56,7 @@ GATEWAY_NETWORK = "docker_gwbridge"
 OVERLAY_BRIDGE = "ob-"
 """With a network's short id, the name of its bridge."""
 MTU_OPTION = "com.docker.network.driver.mtu"
-VXLAN_BYTES, _WIREGUARD_BYTES = 50, 60
+VXLAN_BYTES, _WIREGUARD_BYTES, _IPV6_EXTRA_BYTES = 50, 60, 20
 
 
 class Available(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,3 +77,8 @@ def is_encrypted(options: Mapping[str, str]) -> bool:
 def overlay_mtu(options: Mapping[str, str]) -> int:
     """Return the MTU inside an overlay network. Its option names the one between the nodes, as in moby."""
     return int(options.get(MTU_OPTION, 1500)) - VXLAN_BYTES - (_WIREGUARD_BYTES if is_encrypted(options) else 0)
+
+
+def over_ipv6(options: Mapping[str, str]) -> dict[str, str]:
+    """Return the options of an overlay network with room for the longer outer header."""
+    return {**options, MTU_OPTION: str(int(options.get(MTU_OPTION, 1500)) - _IPV6_EXTRA_BYTES)}

@@ -306,6 +306,11 @@ class PortConfig(Value, frozen=True, kw_only=True):
         """`8080/tcp`, the side of the node."""
         return f"{self.published_port}/{self.protocol}"
 
+    @property
+    def target(self) -> str:
+        """`80/tcp`, the side of the task."""
+        return f"{self.target_port}/{self.protocol}"
+
 
 class EndpointSpec(Value, frozen=True, kw_only=True):
     """mode: vip or dnsrr."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.data_path import DataPath, VirtualIPs
+from engine.aggregates.values.endpoints import Endpoint
 from engine.drivers.ports.csi import ClusterStorage
 
 
@@ -23,6 +24,16 @@ class Overlays(Protocol):
         Returns what does not work, by the id of a network or the place of a port ("" for a removal); the rest
         is applied.
         """
+        ...
+
+    async def host_addresses(self) -> frozenset[str]:
+        """Return those with which the host can be another node's client: not of loopback, or of the engine's
+        devices."""
+        ...
+
+    async def admit_ipv6(self, netns_fd: int, endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:
+        """Return those of the ports (`80/tcp`) on which a sandbox listens with IPv6, and let it answer the mesh there.
+        Return none if this node's mesh has no IPv6. endpoint: on the gateway bridge. Idempotent; raises PortError."""
         ...
 
     async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:

@@ -20,7 +20,7 @@ from engine.aggregates.task import TaskState, container_of
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.data_path import DataPeer
 from engine.aggregates.values.ids import NetworkID, short
-from engine.aggregates.values.network_drivers import overlay_mtu
+from engine.aggregates.values.network_drivers import is_encrypted, over_ipv6, overlay_mtu
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.aggregates.values.service import Revision, ServiceSpec
 from engine.planning.services.items import (
@@ -37,7 +37,7 @@ from engine.planning.services.items import (
     VolumeItem,
     spec_key,
 )
-from engine.planning.services.networks import data_address, tunnel_key
+from engine.planning.services.networks import data_address, data_version, other_addresses, tunnel_key, tunnel_version
 from engine.planning.services.templates import TaskTemplates
 from engine.planning.services.volumes import for_plugin
 from engine.projections.cluster import ClusterViews
@@ -55,6 +55,7 @@ class Assignments:
         self._on_network: dict[str, dict[str, AnyItem]] = {}
         self._visited: dict[str, set[str]] = {}
         self._peers = PeersItem()
+        self._networks: list[SwarmNetworkState] = []
         self._volumes: tuple[int, dict[NodeID, dict[str, AnyItem]]] = 0, {}
 
     def of(self, node_id: NodeID, known: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
@@ -109,9 +110,12 @@ class Assignments:
         basis = (views.nodes.revision, views.networks.revision, views.services.revision, views.tasks.revision)
         if basis == self._basis:
             return
-        if basis[:2] != self._basis[:2] and (peers := _peers(views)) != self._peers:
-            self._peers = peers
-        self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in views.networks}
+        if basis[:2] != self._basis[:2]:
+            version = tunnel_version(views)
+            self._networks = [_as_tunneled(network, version) for network in views.networks]
+            if (peers := _peers(views, self._networks, version)) != self._peers:
+                self._peers = peers
+        self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in self._networks}
         self._everywhere, self._visited, earlier, self._services = {}, {}, self._services, {}
         for network in views.networks:
             for guest in network.guests.values():
@@ -128,16 +132,26 @@ class Assignments:
         self._basis = basis
 
 
-def _peers(views: ClusterViews) -> PeersItem:
-    ingress = next((network for network in views.networks if network.ingress), SwarmNetworkState(id=NetworkID("")))
+def _as_tunneled(network: SwarmNetworkState, version: int) -> SwarmNetworkState:
+    if version == 4 or network.settings.driver != "overlay":
+        return network
+    return replace(network, settings=replace(network.settings, options=over_ipv6(network.settings.options)))
+
+
+def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int) -> PeersItem:
+    ingress = next((network for network in networks if network.ingress), SwarmNetworkState(id=NetworkID("")))
+    others = sorted({address for node in views.nodes for address in other_addresses(node)})
     return PeersItem(
         peers={
-            node.id: DataPeer(node.number, address, tunnel_key(node))
+            node.id: DataPeer(node.number, data_address(node), tunnel_key(node))
             for node in views.nodes
-            if node.number and (address := data_address(node))
+            if node.number and data_version(node) == version
         },
+        other_addresses=tuple(others),
+        has_ipv6=version == 6 or any(":" in address for address in others),
         port=views.cluster.data_path_port if views.cluster else 0,
         mesh_vni=ingress.vni,
+        mesh_is_encrypted=is_encrypted(ingress.settings.options),
         mesh_mtu=overlay_mtu(ingress.settings.options),
     )
 
@@ -145,12 +159,15 @@ def _peers(views: ClusterViews) -> PeersItem:
 def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, BackendsItem | PortsItem]:
     backends: dict[str, list[Backend]] = {network_id: [] for network_id in service.vips}
     serving: Counter[NodeID] = Counter()
+    serving_ipv6: dict[str, Counter[NodeID]] = {}
     for task in views.tasks.of(service.id):
         if not task.occupies:
             continue
         spec, serves = service.revisions[task.revision].spec, task.serves
         if serves and spec.needs_ingress:
             serving[task.node_id] += 1
+            for target in task.seen.ipv6_ports:
+                serving_ipv6.setdefault(target, Counter())[task.node_id] += 1
         for network_id, addresses in task.addresses.items():
             names = _names(task, spec, views.nodes.get(task.node_id)) if task.is_wanted else ()
             backends.setdefault(network_id, []).append(Backend(task.node_id, addresses, names, serves))
@@ -168,7 +185,7 @@ def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, Backend
         subnets = tuple(
             pool.subnet for network in filter(None, map(views.networks.get, backends)) for pool in network.pools
         )
-        items[service.id] = PortsItem(ports=ports, serving=dict(serving), subnets=subnets)
+        items[service.id] = PortsItem(ports=ports, serving=dict(serving), subnets=subnets, serving_ipv6=serving_ipv6)
     return items
 
 

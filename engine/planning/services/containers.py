@@ -111,7 +111,7 @@ def container_request(
     bindings: dict[str, tuple[PortBinding, ...]] = {}
     for port in spec.endpoint.ports:
         if not port.is_ingress:
-            key = f"{port.target_port}/{port.protocol}"
+            key = port.target
             bindings[key] = (*bindings.get(key, ()), PortBinding(host_port=str(port.published_port or "")))
     config = ContainerConfig(
         image=container.image,

@@ -75,20 +75,25 @@ class BackendsItem(_Item, frozen=True, kw_only=True):
 
 class PortsItem(_Item, frozen=True, kw_only=True):
     """Key: the service's id. Its ports in the routing mesh. serving: how many tasks each node has. subnets: of the
-    networks of its tasks."""
+    networks of its tasks. serving_ipv6: how many of them answer IPv6, by the target of a port."""
 
     ports: tuple[PortConfig, ...]
     serving: Mapping[NodeID, int]
     subnets: tuple[str, ...]
+    serving_ipv6: Mapping[str, Mapping[NodeID, int]] = {}
 
 
 class PeersItem(_Item, frozen=True, kw_only=True):
-    """Key: PEERS. port: UDP, for VXLAN. mesh_vni, mesh_mtu: of the ingress network."""
+    """Key: PEERS. port: UDP, for VXLAN. mesh_*: of the ingress network. other_addresses: of all nodes. has_ipv6:
+    whether any node has an address of IPv6."""
 
     peers: Mapping[NodeID, DataPeer] = {}
     port: int = 0
     mesh_vni: int = 0
     mesh_mtu: int = 0
+    mesh_is_encrypted: bool = False
+    other_addresses: tuple[str, ...] = ()
+    has_ipv6: bool = False
 
 
 PEERS = "peers"
@@ -106,6 +111,10 @@ class Assigned:
 
     def __init__(self, items: Mapping[str, AnyItem]) -> None:
         self.items = items
+
+    @property
+    def cluster(self) -> PeersItem:
+        return self.get(PeersItem, PEERS) or PeersItem()
 
     def get(self, kind: type[ItemT], key: str) -> ItemT | None:
         item = self.items.get(key)

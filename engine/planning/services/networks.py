@@ -5,6 +5,7 @@ Messages are those of swarmkit manager/controlapi/network.go.
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import itertools
 import re
@@ -15,16 +16,18 @@ from engine.aggregates.network import NetworkSettings
 from engine.aggregates.node import NodeState
 from engine.aggregates.swarm_network import CreateSwarmNetwork, RemoveSwarmNetwork, SwarmNetworkState, unique_names
 from engine.aggregates.values.cluster import refused
+from engine.aggregates.values.data_path import ADDRESSES_MAX
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, NetworkDriver, is_encrypted
+from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, NetworkDriver
 from engine.aggregates.values.subnet import AddressPool
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody, IPAMBody
-from engine.planning.services.specs import check_dns_name, require, unsupported
+from engine.planning.services.specs import check_dns_name, require
 from engine.projections.cluster import ClusterViews
 
 NODE_NETWORKS = frozenset({"host", "bridge"})
 """Every node has these. In a spec, their names stand for their ids."""
+_ADDRESS_LENGTH_MAX = 46
 FIRST_VNI = 4096
 SUBNETS_MAX = 64
 """Each container has a route to each."""
@@ -85,8 +88,6 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
         return
     mtu = (body.options or {}).get(MTU_OPTION, "1500")
     require(re.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
-    if body.ingress and is_encrypted(body.options or {}):
-        raise unsupported("an encrypted ingress network")
 
 
 def _space(views: ClusterViews) -> ipam.AddressSpace:
@@ -105,12 +106,37 @@ def _space(views: ClusterViews) -> ipam.AddressSpace:
 
 
 def data_address(node: NodeState) -> str:
-    """Return the IPv4 address at which a node receives the traffic of containers; "" if it has reported none."""
+    """Return the address at which a node receives the traffic of containers; "" if it has reported none."""
+    return _unicast((node.description.data_address or node.address)[:_ADDRESS_LENGTH_MAX])
+
+
+def other_addresses(node: NodeState) -> set[str]:
+    """Return the valid ones among those that a node has reported."""
+    reported = node.description.other_addresses[: 2 * ADDRESSES_MAX]
+    return {_unicast(text[:_ADDRESS_LENGTH_MAX]) for text in reported} - {""}
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _unicast(text: str) -> str:
     try:
-        address = ipaddress.IPv4Address(node.description.data_address or node.address)
+        address = ipaddress.ip_address(text)
     except ValueError:
         return ""
-    return "" if address.is_unspecified or address.is_multicast or address.is_reserved else str(address)
+    has_zone = address.version == 6 and ("%" in text or address.is_link_local)
+    return "" if has_zone or address.is_unspecified or address.is_multicast or address.is_reserved else str(address)
+
+
+def data_version(node: NodeState) -> int:
+    """Return the version of IP of a node's `data_address`; 0 if it has none."""
+    address = data_address(node)
+    return 6 if ":" in address else 4 if address else 0
+
+
+def tunnel_version(views: ClusterViews) -> int:
+    """Return the version of IP between the nodes. A VXLAN device has only one. It is that of the oldest node, so that
+    no new node can change it."""
+    oldest = min(filter(data_address, views.nodes), key=lambda node: (node.created_at, node.id), default=None)
+    return 4 if oldest is None else data_version(oldest)
 
 
 def tunnel_key(node: NodeState) -> bytes:

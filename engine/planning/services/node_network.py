@@ -12,9 +12,9 @@ from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPor
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK, is_encrypted, overlay_mtu
+from engine.aggregates.values.service import PortConfig
 from engine.aggregates.values.subnet import mac_address
 from engine.planning.services.items import (
-    PEERS,
     Assigned,
     Backend,
     BackendsItem,
@@ -78,7 +78,7 @@ def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:
 
 
 def plan_data_path(assigned: Assigned, node_id: NodeID, overlays: Sequence[OverlayPlan], local: Networks) -> DataPath:
-    cluster = assigned.get(PeersItem, PEERS) or PeersItem()
+    cluster = assigned.cluster
     own = cluster.peers.get(node_id)
     others = {
         key: peer
@@ -100,21 +100,29 @@ def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPe
     if not published or gateway is None or not gateway.settings.pools:
         return None
     endpoints: dict[str, list[Endpoint]] = {}
+    listening: dict[tuple[str, str], list[Endpoint]] = {}
     for item in assigned.all(TaskItem).values():
         task = item.task
         if task.serves and (endpoint := gateway.endpoints.get(container_of(task.id))):
             endpoints.setdefault(task.service_id, []).append(endpoint)
-    ports = {
-        port.place: MeshPort(
+            for target in task.seen.ipv6_ports:
+                listening.setdefault((task.service_id, target), []).append(endpoint)
+
+    def leading_to(port: PortConfig, here: Iterable[Endpoint], serving: Mapping[NodeID, int]) -> MeshPort:
+        return MeshPort(
             protocol=port.protocol,
             port=port.published_port,
             target_port=port.target_port,
-            local=tuple(endpoints.get(service_id, ())),
-            remote={others[key].number: count for key, count in service.serving.items() if key in others},
+            local=tuple(here),
+            remote={others[key].number: count for key, count in serving.items() if key in others},
         )
-        for service_id, service in published.items()
-        for port in service.ports
-    }
+
+    ports, ipv6_ports = {}, {}
+    for service_id, service in published.items():
+        for port in service.ports:
+            ports[port.place] = leading_to(port, endpoints.get(service_id, ()), service.serving)
+            if serving := service.serving_ipv6.get(port.target):
+                ipv6_ports[port.place] = leading_to(port, listening.get((service_id, port.target), ()), serving)
     hidden = {subnet for service in published.values() for subnet in service.subnets}
     hidden |= {
         pool.subnet for network in local if network.settings.driver == "bridge" for pool in network.settings.pools
@@ -125,5 +133,8 @@ def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPe
         bridge=gateway.settings.options.get(BRIDGE_NAME) or f"br-{short(gateway.network_id)}",
         subnet=gateway.settings.pools[0].subnet,
         ports=tuple(ports.values()),
-        hidden=tuple(sorted(subnet for subnet in hidden if ":" not in subnet)),
+        hidden=(*sorted(hidden), *cluster.other_addresses),
+        is_encrypted=cluster.mesh_is_encrypted,
+        ipv6_ports=tuple(ipv6_ports.values()) if cluster.has_ipv6 else None,
+        bridge_has_ipv6=gateway.settings.enable_ipv6,
     )

@@ -22,7 +22,7 @@ from engine.aggregates.values.service import Amounts, DiscreteResource, Placemen
 from engine.planning.services.allocator import AddressBook, allocate_endpoint
 from engine.planning.services.constraints import broken_constraint, has_platform, node_property, takes_tasks
 from engine.planning.services.draft import Draft
-from engine.planning.services.networks import data_address, tunnel_key
+from engine.planning.services.networks import data_version, tunnel_key, tunnel_version
 from engine.planning.services.restarts import FAILURES_NS
 from engine.planning.services.templates import TaskTemplates
 from engine.planning.services.volumes import VolumeBook
@@ -55,9 +55,12 @@ class Candidate:
 
 
 class Needs:
-    """What the tasks of one spec need of a node."""
+    """What the tasks of one spec need of a node. ip_version: of the cluster's tunnels."""
 
-    def __init__(self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = ()) -> None:
+    def __init__(
+        self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = (), ip_version: int = 4
+    ) -> None:
+        self._ip_version = ip_version
         self.placement = placement
         self.volumes_on: Callable[[NodeState], tuple[VolumeAttachment, ...] | str] = lambda _: ()
         """Returns the cluster volumes that the next task would get on a node, or why it would not."""
@@ -70,7 +73,7 @@ class Needs:
         log = spec.task_template.log_driver
         volumes = [mount.volume_options.driver_config for mount in spec.container.mounts if mount.volume_options]
         self._plugins = [
-            *(("Network", network.driver) for network in networks),
+            *(("Network", network.driver) for network in networks if not network.ingress),
             *(("Volume", driver.name) for driver in volumes if driver is not None and driver.name),
             *([("Log", log.name)] if log is not None and log.name not in ("", "none") else []),
         ]
@@ -86,8 +89,8 @@ class Needs:
             return "insufficient resources on {}"
         if any((kind, name) not in plugins and (kind, f"{name}:latest") not in plugins for kind, name in self._plugins):
             return "missing plugin on {}"
-        if self._tunnels and not data_address(node):
-            return "no IPv4 address for the data path (--data-path-addr) on {}"
+        if self._tunnels and data_version(node) != self._ip_version:
+            return f"no IPv{self._ip_version} address for the data path (--data-path-addr) on {{}}"
         if self._encrypts and not tunnel_key(node):
             return "no WireGuard for encrypted networks on {}"
         if broken_constraint(node, placement):
@@ -202,8 +205,10 @@ def _place(
 ) -> None:
     """tasks: of one revision. Raises Rejected if a network has no address left."""
     spec, placement = draft.spec_of(tasks[0]), draft.service.spec.placement
-    networks = filter(None, map(draft.views.networks.get, spec.network_ids))
-    needs = Needs(spec, placement, [network.settings for network in networks])
+    networks = [*filter(None, map(draft.views.networks.get, spec.network_ids))]
+    if spec.needs_ingress:
+        networks += (network for network in draft.views.networks if network.ingress)
+    needs = Needs(spec, placement, [network.settings for network in networks], tunnel_version(draft.views))
     new_tree = partial(
         SpreadTree, list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences]
     )

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import CsiNode, NodeDescription
+from engine.aggregates.values.data_path import ADDRESSES_MAX
 from engine.drivers.ports.plugins import VOLUME
 from engine.errors import PortError
 from engine.planning.swarm import PORT, split_address
@@ -36,9 +37,16 @@ class SelfDescription:
         self._of_engine = of_engine
         self._address = addresses.data_path or split_address(addresses.advertise, PORT)[0]
         self._tunnel_key = b""
+        self._others: tuple[str, ...] = ()
 
     def __call__(self) -> NodeDescription:
-        return replace(self._of_engine(), data_address=self._address, tunnel_key=self._tunnel_key, csi=self._csi)
+        return replace(
+            self._of_engine(),
+            data_address=self._address,
+            tunnel_key=self._tunnel_key,
+            csi=self._csi,
+            other_addresses=self._others,
+        )
 
     async def use_key(self, node_key: bytes) -> None:
         """The key for encrypted networks follows from that of the node's certificate, so it is kept, locked and
@@ -49,13 +57,14 @@ class SelfDescription:
     async def run(self, report: Callable[[], None]) -> None:
         """Until cancelled. report: sends the node's description to the leader now."""
         pump, known = self._context.pump, dict[str, CsiNode | None]()
-        reported = self._csi, self._of_engine().plugins
+        reported = self._csi, self._others, self._of_engine().plugins
         while True:
             after = pump.position
             await self._context.ports.plugins.available(VOLUME)  # A plugin of the host counts after its handshake.
             known = {name: known.get(name) or await self._describe(name) for name in self._storage.plugins()}
             self._csi = tuple(filter(None, known.values()))
-            before, reported = reported, (self._csi, self._of_engine().plugins)
+            self._others = await self._other_addresses()
+            before, reported = reported, (self._csi, self._others, self._of_engine().plugins)
             if reported != before:
                 report()
             with trio.move_on_after(AGAIN_S) as quiet:
@@ -63,6 +72,11 @@ class SelfDescription:
             if not quiet.cancelled_caught:
                 await trio.sleep(REGISTER_S)
                 known.clear()
+
+    async def _other_addresses(self) -> tuple[str, ...]:
+        found = sorted(await self._context.ports.swarm().overlays.host_addresses() - {self._address})
+        four, six = ([each for each in found if (":" in each) == is_six][:ADDRESSES_MAX] for is_six in (False, True))
+        return (*four, *six)
 
     async def _describe(self, name: str) -> CsiNode | None:
         words = "it does not answer"

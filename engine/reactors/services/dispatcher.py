@@ -182,7 +182,8 @@ class Dispatcher:
             replace(port, name="", protocol=port.protocol[:4], publish_mode="host")
             for port in seen.ports[: 2 * len(asked)]
         )
-        return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports))
+        ipv6_ports = tuple(sorted({port.target for port in asked}.intersection(seen.ipv6_ports)))
+        return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports), ipv6_ports=ipv6_ports)
 
     async def _record_unmount(self, report: VolumeReport, node_id: NodeID, cause: Cause) -> None:
         """Only the first error is recorded, so that a node cannot fill the log."""

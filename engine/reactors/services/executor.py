@@ -43,6 +43,7 @@ from engine.planning.services.items import Assigned, PortsItem, SpecItem, TaskIt
 from engine.planning.services.templates import TaskTemplates
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.task_support import TaskSupport
+from engine.reactors.services.ipv6_listeners import Ipv6Listeners
 from engine.reactors.services.node_volumes import OWNER, NodeVolumes
 from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import ROUTES, Router
@@ -79,6 +80,7 @@ class Executor:
         self._rejections: dict[TaskID, str] = {}
         self._pulls: dict[str, _Pull] = {}
         self._plugins = PluginTasks(support.plugins)
+        self._listeners = Ipv6Listeners(context, works, self.look_at)
         self._room = trio.Semaphore(PREPARING_MAX)
 
     def assign(self, assigned: Assigned) -> None:
@@ -87,6 +89,8 @@ class Executor:
         changed = {key for key in tasks.keys() | earlier.keys() if tasks.get(key) != earlier.get(key)}
         if before is None:
             changed |= local_tasks(self._context)
+        elif assigned.cluster.has_ipv6 and not before.cluster.has_ipv6:
+            changed |= tasks.keys()
         for task_id in map(TaskID, sorted(changed)):
             if task_id in self._preparing and not (task_id in tasks and tasks[task_id].task.is_wanted):
                 self._preparing[task_id].cancel()
@@ -123,8 +127,9 @@ class Executor:
             await remove_task(self._context, task_id)
             return
         task, seen = item.task, self._observe(item.task, container)
-        if seen.phase is Phase.RUNNING and not task.is_running:
-            seen = replace(seen, error=await self._collision(task))
+        if seen.phase is Phase.RUNNING:
+            warning = task.seen.error if task.is_running else await self._collision(task)
+            seen = replace(seen, error=warning, ipv6_ports=await self._listeners.of(task, container, assigned))
         self._report(task_id, seen)
         is_over = task.has_ended or not task.is_wanted
         if container.alive:

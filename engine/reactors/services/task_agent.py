@@ -183,8 +183,8 @@ class TaskAgent:
 
 def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[TaskID, Observation]]:
     """A report with ports may be long, and gets a frame of its own."""
-    yield from ({key: seen} for key, seen in reports if seen.ports)
-    plain = [pair for pair in reports if not pair[1].ports]
+    yield from ({key: seen} for key, seen in reports if seen.ports or seen.ipv6_ports)
+    plain = [(key, seen) for key, seen in reports if not (seen.ports or seen.ipv6_ports)]
     yield from (dict(plain[start : start + REPORTS_MAX]) for start in range(0, len(plain), REPORTS_MAX))
 
 

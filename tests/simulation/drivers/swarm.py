@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import trio
 
 from engine.aggregates.values.data_path import DataPath, VirtualIPs
+from engine.aggregates.values.endpoints import Endpoint
 from engine.drivers.ports.swarm import SwarmDrivers
 from tests.simulation.drivers.csi import SimulatedStorage
 
@@ -23,6 +24,14 @@ class SimulatedOverlays:
         await trio.lowlevel.checkpoint()
         self.path = path
         return {}
+
+    async def host_addresses(self) -> frozenset[str]:
+        await trio.lowlevel.checkpoint()
+        return frozenset({"2001:db8::1"})
+
+    async def admit_ipv6(self, netns_fd: int, endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:
+        await trio.lowlevel.checkpoint()
+        return frozenset(ports)
 
     async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
         await trio.lowlevel.checkpoint()

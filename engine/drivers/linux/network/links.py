@@ -155,6 +155,11 @@ def set_link(
     return _message(attributes, index=index, up=up)
 
 
+def filter_ipv6(bridge: int) -> bytes:
+    """With br_netfilter, IPv6 between the ports of this bridge passes the firewall, whatever the host's setting."""
+    return _message([_info("bridge", [("IFLA_BR_NF_CALL_IP6TABLES", 1)])], index=bridge)
+
+
 def set_group(index: int, group: int) -> bytes:
     return _message([("IFLA_GROUP", group)], index=index)
 

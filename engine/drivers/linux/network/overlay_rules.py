@@ -6,26 +6,59 @@ Each function returns one transaction that replaces its tables. Conntrack keeps 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Sequence
+import socket
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, VirtualIPs
+from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE
 from engine.aggregates.values.subnet import overlap
 from engine.drivers.linux.network.ruleset import MESH_LINK
 from engine.drivers.linux.network.wireguard import WIRE_LINK
 
 GUARD_TABLE, MESH_TABLE, VIP_TABLE = "ishmael_overlay", "ishmael_mesh", "ishmael_vips"
-MESH_SUBNET = "240.0.0.0/16"
+RETURN_TABLE = 4789
+"""The routing table of replies to the mesh's clients."""
+_UNIQUE_LOCAL = "fd5c:9e37:41b8"
+"""A random prefix (RFC 4193). Its addresses never leave the nodes and their tunnels."""
+TASK_SUBNET = f"{_UNIQUE_LOCAL}:1::/64"
 MESH_MARK = 0x07890000
 """The lower half is the number of the node through which a reply returns."""
 ENTRY_NODE = 0xFFFF
 """Stands for that node in the route of replies, until the packet leaves."""
 
 
-def mesh_address(number: int) -> str:
-    return f"240.0.{number >> 8}.{number & 255}"
+class Family(NamedTuple):
+    """A version of IP in the mesh. name, address_type: nftables' words. nodes: the subnet of their addresses in the
+    mesh. unroutable: clients to which no task could reply."""
+
+    name: str
+    address_type: str
+    number: socket.AddressFamily
+    everything: str
+    nodes: str
+    unroutable: tuple[str, ...]
+
+    def of_node(self, number: int) -> str:
+        return f"240.0.{number >> 8}.{number & 255}" if self is IPV4 else f"{_UNIQUE_LOCAL}::{number:x}"
+
+    def of_task(self, endpoint: Endpoint) -> str:
+        if self is IPV4:
+            return endpoint.ipv4_address
+        return endpoint.ipv6_address or str(ipaddress.IPv6Address(f"{_UNIQUE_LOCAL}:1::{endpoint.ipv4_address}"))
+
+
+IPV4 = Family("ip", "ipv4_addr", socket.AF_INET, "0.0.0.0/0", "240.0.0.0/16", ("127.0.0.0/8",))
+IPV6 = Family(
+    "ip6", "ipv6_addr", socket.AF_INET6, "::/0", f"{_UNIQUE_LOCAL}::/64", ("fe80::/10", f"{_UNIQUE_LOCAL}::/48")
+)
+
+
+def family_of(address: str) -> Family:
+    return IPV6 if ":" in address else IPV4
 
 
 def mesh_mac(number: int) -> str:
@@ -49,7 +82,7 @@ def vip_rules(vips: VirtualIPs) -> str:
     """For a container's own namespace."""
     rules = ""
     for vip, backends in vips.items():
-        family = "ip6" if ":" in vip else "ip"
+        family = family_of(vip).name
         rules += f"{family} daddr {vip} " + (f"dnat {family} to {_in_turn(backends)}\n" if backends else "reject\n")
     return _table("inet", VIP_TABLE, rules and f"chain output {{ type nat hook output priority -100;\n{rules}}}")
 
@@ -57,12 +90,12 @@ def vip_rules(vips: VirtualIPs) -> str:
 def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
     """Keep overlay networks away from the host, and everybody but the nodes away from the tunnels. The packets of
     an encrypted network are neither sent nor accepted in the clear, whatever happens to its routes."""
-    vnis = {tunnel.vni for tunnel in path.tunnels} | ({path.mesh.vni} if path.mesh else set())
+    vnis, outer = {link.vni for link in path.links}, family_of(path.own.address)
     if not vnis:
         return _table("inet", GUARD_TABLE)
     # The VNI is the 24 bits after the headers of UDP (64) and the flags of VXLAN (32).
     tunneled = f"udp dport {path.port} @th,96,24 {_listed(sorted(vnis))}"
-    encrypted = [tunnel.vni for tunnel in path.tunnels if tunnel.is_encrypted]
+    encrypted = [link.vni for link in path.links if link.is_encrypted]
     private = f"udp dport {path.port} @th,96,24 {_listed(encrypted)}"
     only_wire = f"""
         chain wire_in {{ type filter hook input priority -2; iifname != "{WIRE_LINK}" {private} drop; }}
@@ -73,77 +106,76 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
         "inet",
         GUARD_TABLE,
         f"""
-        set nodes {{ type ipv4_addr; elements = {nodes}; }}
+        set nodes {{ type {outer.address_type}; elements = {nodes}; }}
         chain raw {{ type filter hook prerouting priority -300; iifname "{OVERLAY_BRIDGE}*" notrack; }}
         chain input {{ type filter hook input priority -1;
             iifname "{OVERLAY_BRIDGE}*" drop
             iifname "{MESH_LINK}" ct state != {{ established, related }} drop
             iifname "{WIRE_LINK}" {tunneled} accept
             iifname "{WIRE_LINK}" drop
-            {tunneled} ip saddr != @nodes drop
-            {"" if behind_nat else f"{tunneled} ip daddr != @nodes drop"}
+            {tunneled} meta nfproto != {outer.number:d} drop
+            {tunneled} {outer.name} saddr != @nodes drop
+            {"" if behind_nat else f"{tunneled} {outer.name} daddr != @nodes drop"}
             {tunneled} meta iifkind "bridge" fib saddr . iif oif missing drop  # A container forges a node's address.
         }}
         chain forward {{ type filter hook forward priority -1;
-            udp dport {path.port} ip daddr @nodes drop  # A container's packet would get this node's address.
+            udp dport {path.port} {outer.name} daddr @nodes drop  # A container's packet would get this node's address.
             iifname "{MESH_LINK}" ct status dnat accept
             iifname "{MESH_LINK}" drop
+            oifname "{MESH_LINK}" ct status dnat accept
+            oifname "{MESH_LINK}" drop
         }}
         {only_wire if encrypted else ""}""",
     )
 
 
-def mesh_targets(port: MeshPort) -> list[tuple[str, int]]:
+def mesh_targets(port: MeshPort, family: Family) -> list[tuple[str, int]]:
     """Return (address, port) for each task: this node's tasks first, then the nodes of the others in rounds."""
     rounds = range(max(port.remote.values(), default=0))
     remote = [
-        (mesh_address(number), port.port) for turn in rounds for number, tasks in port.remote.items() if turn < tasks
+        (family.of_node(number), port.port) for turn in rounds for number, tasks in port.remote.items() if turn < tasks
     ]
-    return [*((endpoint.ipv4_address, port.target_port) for endpoint in port.local), *remote]
+    return [*((family.of_task(endpoint), port.target_port) for endpoint in port.local), *remote]
 
 
-def _port_rules(ports: Iterable[MeshPort]) -> str:
+def _port_rules(ports: Iterable[MeshPort], family: Family) -> str:
     """Ports that keep their number and lead to the same tasks share one rule, because a range may have thousands."""
     groups: dict[tuple[str, tuple[str, ...]], list[int]] = {}
     for port in ports:
         is_kept = port.port == port.target_port
-        if targets := tuple(address if is_kept else f"{address} . {number}" for address, number in mesh_targets(port)):
+        if targets := tuple(
+            address if is_kept else f"{address} . {number}" for address, number in mesh_targets(port, family)
+        ):
             groups.setdefault((port.protocol, targets), []).append(port.port)
     return "".join(
-        f"{protocol} dport {_listed(numbers)} dnat ip to {_in_turn(targets)}\n"
+        f"{protocol} dport {_listed(numbers)} dnat {family.name} to {_in_turn(targets)}\n"
         for (protocol, targets), numbers in groups.items()
     )
 
 
-def mesh_rules(path: DataPath) -> str:
-    mesh = path.mesh
-    if mesh is None:
-        return _table("ip", MESH_TABLE)
-    here, anywhere = _port_rules(replace(port, remote={}) for port in mesh.ports), _port_rules(mesh.ports)
-    subnets = map(ipaddress.IPv4Network, ("127.0.0.0/8", *mesh.hidden, *(peer.address for peer in path.peers)))
-    own = mesh_address(path.own.number)
-    is_usable = path.own.address and not any(overlap(path.own.address, subnet) for subnet in mesh.hidden)
-    passed_on = f'iifname "{MESH_LINK}" ip daddr {own}'
+def _entrance(
+    path: DataPath, family: Family, ports: Sequence[MeshPort], *, shut: Collection[str] = (), clients: str = ""
+) -> str:
+    """Return what both families need. shut: places at which only other nodes are served. clients: a condition."""
+    assert path.mesh is not None
+    ip, own = family.name, family.of_node(path.own.number)
+    hidden = (*family.unroutable, *path.mesh.hidden, *(peer.address for peer in path.peers))
+    passed_on = f'iifname "{MESH_LINK}" {ip} daddr {own}'
     body = f"""
-        set hidden {{ type ipv4_addr; flags interval; elements = {_listed(ipaddress.collapse_addresses(subnets))}; }}
-        chain here {{\n{here}}}
-        chain anywhere {{\n{anywhere}}}
+        set hidden {{ type {family.address_type}; flags interval; auto-merge;
+            elements = {_listed(each for each in hidden if family_of(each) is family)}; }}
+        chain here {{\n{_port_rules((replace(port, remote={}) for port in ports), family)}}}
+        chain anywhere {{\n{_port_rules((port for port in ports if port.place not in shut), family)}}}
         chain prerouting {{ type nat hook prerouting priority -101;
             {passed_on} jump here
             {passed_on} jump anywhere
-            fib daddr type local jump anywhere
-        }}
-        chain output {{ type nat hook output priority -101; fib daddr type local jump anywhere; }}
-        chain hide {{
-            oifname "{MESH_LINK}" snat to {path.own.address if is_usable else own}
-            oifname "{mesh.bridge}" masquerade
-        }}
-        chain postrouting {{ type nat hook postrouting priority 99;
-            ct status dnat ct original ip daddr != {own} ip saddr @hidden jump hide
-            ct status dnat ct original ip daddr != {own} fib saddr type local jump hide
+            {clients} fib daddr type local jump anywhere
         }}"""
-    if path.peers:
-        body += f"""
+    if not path.peers:
+        return body
+    # IPv4 marks requests too, for its reverse path filter.
+    marked = f"ct original {ip} daddr {own}" + (" ct direction reply" if family is IPV6 else "")
+    return f"""{body}
         map zones {{ typeof ether saddr : ct zone;
             elements = {_listed(f"{mesh_mac(peer.number)} : {peer.number}" for peer in path.peers)}; }}
         chain remember {{ type filter hook prerouting priority -300;
@@ -151,12 +183,52 @@ def mesh_rules(path: DataPath) -> str:
         }}
         chain back {{ type filter hook prerouting priority -150;
             # In two steps, because nft cannot combine a zone with a constant.
-            ct original ip daddr {own} meta mark set ct original zone meta mark set meta mark or {MESH_MARK}
+            {marked} meta mark set ct original zone meta mark set meta mark or {MESH_MARK}
         }}
         chain mss {{ type filter hook forward priority -150;
             oifname "{MESH_LINK}" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
         }}"""
+
+
+def mesh_rules(path: DataPath) -> str:
+    """For IPv4."""
+    mesh, address = path.mesh, path.own.address
+    if mesh is None:
+        return _table("ip", MESH_TABLE)
+    own = IPV4.of_node(path.own.number)
+    is_usable = "." in address and not any(overlap(address, subnet) for subnet in mesh.hidden if "/" in subnet)
+    body = f"""{_entrance(path, IPV4, mesh.ports)}
+        chain output {{ type nat hook output priority -101; fib daddr type local jump anywhere; }}
+        chain hide {{
+            oifname "{MESH_LINK}" snat to {address if is_usable else own}
+            oifname "{mesh.bridge}" masquerade
+        }}
+        chain postrouting {{ type nat hook postrouting priority 99;
+            ct status dnat ct original ip daddr != {own} ip saddr @hidden jump hide
+            ct status dnat ct original ip daddr != {own} fib saddr type local jump hide
+        }}"""
     return _table("ip", MESH_TABLE, body)
+
+
+def ipv6_mesh_rules(path: DataPath, held: Collection[str]) -> str:
+    """held: the places that the engine has bound for IPv6. Its relay there gets all clients that these rules leave."""
+    mesh = path.mesh
+    if mesh is None or mesh.ipv6_ports is None:
+        return _table("ip6", MESH_TABLE)
+    shut = {port.place for port in mesh.ipv6_ports}.difference(held)
+    body = _entrance(
+        path, IPV6, mesh.ipv6_ports, shut=shut, clients="ip6 saddr != @hidden ip6 daddr != { ::1, fe80::/10 }"
+    )
+    if not mesh.bridge_has_ipv6:
+        body += f"""
+        chain only_replies {{ type filter hook prerouting priority -140;
+            iifname != "{mesh.bridge}" accept
+            icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert, mld-listener-report, mld2-listener-report }} \
+                ip6 daddr {{ fe80::/10, ff02::/16 }} accept
+            ct direction reply accept
+            drop
+        }}"""
+    return _table("ip6", MESH_TABLE, body)
 
 
 def return_rules(peers: Sequence[DataPeer]) -> str:

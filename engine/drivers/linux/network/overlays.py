@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import ipaddress
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -16,15 +17,16 @@ import trio
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from msgspec.structs import replace
 
-from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, VirtualIPs
-from engine.aggregates.values.endpoints import PublishedPort
+from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel, VirtualIPs
+from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE, VXLAN_BYTES
-from engine.drivers.linux.network import conntrack, hostports, links, marks, namespaces, netlink
+from engine.drivers.linux.network import conntrack, hostports, links, marks, mesh_ipv6, namespaces, netlink
 from engine.drivers.linux.network import overlay_rules as rules
 from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import veth_name
 from engine.drivers.linux.network.libnftables import Nftables
+from engine.drivers.linux.network.overlay_rules import IPV4, IPV6, RETURN_TABLE, Family
 from engine.drivers.linux.network.ruleset import MESH_LINK
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.userland_proxy import Relays
@@ -32,8 +34,8 @@ from engine.drivers.linux.network.vxlan import VxlanLink, VxlanSettings, route_r
 from engine.drivers.linux.network.wireguard import WIRE_LINK, WireGuardLink, wire_address, wireguard_family
 from engine.errors import PortError
 
-RETURN_TABLE = 4789
-"""The routing table of replies to connections that another node has passed on."""
+_IPV6_MTU_MIN = 1280
+_MARKED = [("FRA_FWMARK", rules.MESH_MARK), ("FRA_FWMASK", 0xFFFF0000)]
 _LOOPBACK = "127.0.0.1"
 _TUNNEL = "vx-"
 _FILTERS_BRIDGES = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
@@ -48,7 +50,10 @@ class LinuxOverlays:
         self._inherited: set[str] | None = None
         self._rules: dict[tuple[str, str], str] = {}
         self._bound: dict[str, socket.socket] = {}
-        self._udp_targets: dict[int, set[str]] = {}
+        self._udp_targets: dict[Family, dict[int, set[str]]] = {IPV4: {}, IPV6: {}}
+        self._has_ipv6 = False
+        self._opened_bridge = ""
+        """The gateway bridge, while it has IPv6 only for the mesh."""
         self._addresses: set[str] = set()
         """Those of the host. A node behind NAT advertises another."""
         self._hairpins: set[str] = set()
@@ -64,12 +69,36 @@ class LinuxOverlays:
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:
         problems = await self._kernel.links.call(lambda: self._apply(path))
-        ports = path.mesh.ports if path.mesh and self._kernel.options.relays else ()
+        ports = path.mesh.ports if path.mesh else ()
         self._relay({port.place: port for port in ports if port.place in self._bound and (port.local or port.remote)})
+        await self._kernel.links.call(partial(self._apply_ipv6, path, set(self._relayed), problems))
         return problems
 
+    async def host_addresses(self) -> frozenset[str]:
+        def read() -> frozenset[str]:
+            route = self._kernel.route
+            own = {link.index for link in links.bridges(route) if marks.mark_of(link)}
+            found = (
+                ipaddress.ip_address(address)
+                for index, held in links.all_addresses(route).items()
+                if index not in own
+                for address, _ in held
+            )
+            return frozenset(str(each) for each in found if not (each.is_loopback or each.is_reserved))
+
+        return await self._kernel.links.call(read)
+
+    async def admit_ipv6(self, netns_fd: int, endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:
+        def admit() -> frozenset[str]:
+            return mesh_ipv6.open_task(endpoint, ports) if self._has_ipv6 else frozenset()
+
+        try:
+            return await self._kernel.links.call(admit, netns_fd=netns_fd)
+        except OSError as error:
+            raise PortError("admit IPv6", str(error), errno=error.errno or 0) from error
+
     def _relay(self, ports: Mapping[str, MeshPort]) -> None:
-        """Pass clients with IPv6 on to the mesh, as for the port of a container that has only IPv4."""
+        """Bind the ports for IPv6, and pass the clients that no rule takes on to the mesh of IPv4."""
         assert self._kernel.nursery is not None, "the driver is running"
         for place in self._relayed.keys() - ports.keys():
             reservation, scope = self._relayed.pop(place)
@@ -79,7 +108,10 @@ class LinuxOverlays:
             published = PublishedPort(
                 host_ip="::", host_port=port.port, container_port=port.port, protocol=port.protocol
             )
-            with contextlib.suppress(PortError):  # Another program serves this port for IPv6.
+            with contextlib.suppress(PortError, OSError):  # Another program serves this port for IPv6.
+                if not self._kernel.options.relays:
+                    self._relayed[port.place] = Reservation(published, _bound(port, IPV6)), trio.CancelScope()
+                    continue
                 held = hostports.reserve(published, _LOOPBACK, relayed=True)
                 if held is not None and held.socket is not None:
                     self._relayed[port.place] = held, (scope := trio.CancelScope())
@@ -117,6 +149,7 @@ class LinuxOverlays:
                 ("inet", rules.GUARD_TABLE),
                 rules.guard_rules(path, behind_nat=path.own.address not in self._addresses),
             )
+            self._encrypt(path, problems)
             self._connect_tunnels(path, problems)
             with _noted(problems, places, "set up the routing mesh"):
                 ports = self._bind(path.mesh.ports if path.mesh else (), problems)
@@ -135,22 +168,24 @@ class LinuxOverlays:
     def _wanted_links(self, path: DataPath) -> dict[str, VxlanSettings]:
         if not path.peers:
             return {}
-        source = path.own.address if path.own.address in self._addresses else ""
-        common = partial(VxlanSettings, port=path.port, source=source)
+        source = path.own.address
+        if source not in self._addresses:
+            source = "::" if ":" in source else ""
+
+        def settings(link: Tunnel | Mesh, **others: str) -> VxlanSettings:
+            outer = wire_address(path.own.number) if link.is_encrypted else source
+            return VxlanSettings(vni=link.vni, port=path.port, mtu=link.mtu, source=outer, **others)
+
         wanted = {
-            _TUNNEL + short(each.network_id): common(
-                vni=each.vni,
-                source=wire_address(path.own.number) if each.is_encrypted else source,
-                mtu=each.mtu,
+            _TUNNEL + short(each.network_id): settings(
+                each,
                 bridge=OVERLAY_BRIDGE + short(each.network_id),
                 alias=marks.alias(each.network_id, self._kernel.options.engine_id),
             )
             for each in path.tunnels
         }
         if path.mesh is not None:
-            wanted[MESH_LINK] = common(
-                vni=path.mesh.vni, mtu=path.mesh.mtu, mac_address=rules.mesh_mac(path.own.number)
-            )
+            wanted[MESH_LINK] = settings(path.mesh, mac_address=rules.mesh_mac(path.own.number))
         return wanted
 
     def _keep_links(self, wanted: Mapping[str, VxlanSettings]) -> None:
@@ -168,30 +203,33 @@ class LinuxOverlays:
             if found_link := links.find(route, name):
                 netlink.transact(route, [links.delete_link_at(found_link.index)])
             if name == MESH_LINK:
-                transact_unless(route, [rule_request(rules.MESH_MARK, RETURN_TABLE, present=False)], errno.ENOENT)
+                gone = [rule_request(each.number, RETURN_TABLE, _MARKED, present=False) for each in (IPV4, IPV6)]
+                transact_unless(route, gone, errno.ENOENT, errno.EAFNOSUPPORT)
             self._links.pop(name, None)
         self._inherited.clear()
         for name in wanted.keys() - self._links.keys():
             self._links[name] = VxlanLink(route, name, wanted[name])
 
-    def _connect_tunnels(self, path: DataPath, problems: dict[str, str]) -> None:
-        route, encrypted = self._kernel.route, [tunnel for tunnel in path.tunnels if tunnel.is_encrypted]
-        with _noted(problems, [tunnel.network_id for tunnel in encrypted], "encrypt the network"):
+    def _encrypt(self, path: DataPath, problems: dict[str, str]) -> None:
+        route, encrypted = self._kernel.route, [link for link in path.links if link.is_encrypted]
+        keys: list[str] = [tunnel.network_id for tunnel in path.tunnels if tunnel.is_encrypted]
+        if path.mesh and path.mesh.is_encrypted:
+            keys += (port.place for port in path.mesh.ports)
+        with _noted(problems, keys, "encrypt the network"):
             if encrypted and self._wire is None:
                 raise PortError("encrypt", "the kernel of this node has no WireGuard")
             if encrypted and path.peers and self._wire is not None:
-                self._wire.ensure(path, max(tunnel.mtu for tunnel in encrypted) + VXLAN_BYTES)
+                self._wire.ensure(path, max(link.mtu for link in encrypted) + VXLAN_BYTES)
             elif unused := links.find(route, WIRE_LINK):
                 netlink.transact(route, [links.delete_link_at(unused.index)])
+
+    def _connect_tunnels(self, path: DataPath, problems: dict[str, str]) -> None:
         for tunnel in path.tunnels if path.peers else ():
             with _noted(problems, [tunnel.network_id], f"set up VXLAN {tunnel.vni} on port {path.port}"):
                 link = self._links[_TUNNEL + short(tunnel.network_id)]
                 link.ensure()
                 link.set_neighbours(
-                    {
-                        inner: (mac, wire_address(peer.number) if tunnel.is_encrypted else peer.address)
-                        for inner, (mac, peer) in tunnel.remotes.items()
-                    }
+                    {inner: (mac, _outer_address(peer, tunnel)) for inner, (mac, peer) in tunnel.remotes.items()}
                 )
 
     def _connect_mesh(self, nft: Nftables, path: DataPath) -> None:
@@ -204,19 +242,72 @@ class LinuxOverlays:
         namespaces.ensure_sysctls(
             {f"net.ipv4.conf.{MESH_LINK}.{name}": "1" for name in ("route_localnet", "src_valid_mark")}
         )
-        peers = (*path.peers, DataPeer(rules.ENTRY_NODE, ""))
+        netlink.transact(
+            route, [route_request(path.mesh.subnet, links.index_of(route, path.mesh.bridge), RETURN_TABLE)]
+        )
+        self._route_to_nodes(link, IPV4, {peer.number: _outer_address(peer, path.mesh) for peer in path.peers})
+        self._write(nft, table, rules.return_rules(path.peers))
+
+    def _route_to_nodes(self, link: VxlanLink, family: Family, nodes: Mapping[int, str]) -> None:
+        """nodes: outer addresses by number; "" if the device knows it from the other family."""
+        nodes = {**nodes, rules.ENTRY_NODE: ""}
         link.set_neighbours(
-            {rules.mesh_address(each.number): (rules.mesh_mac(each.number), each.address) for each in peers}
+            {family.of_node(number): (rules.mesh_mac(number), outer) for number, outer in nodes.items()}, family.name
         )
         requests = [
-            route_request(rules.MESH_SUBNET, link.index),
-            route_request(rules.MESH_SUBNET, link.index, RETURN_TABLE),
-            route_request(path.mesh.subnet, links.index_of(route, path.mesh.bridge), RETURN_TABLE),
-            route_request("0.0.0.0/0", link.index, RETURN_TABLE, rules.mesh_address(rules.ENTRY_NODE)),
-            rule_request(rules.MESH_MARK, RETURN_TABLE, present=True),
+            route_request(family.nodes, link.index),
+            route_request(family.nodes, link.index, RETURN_TABLE),
+            route_request(family.everything, link.index, RETURN_TABLE, family.of_node(rules.ENTRY_NODE)),
+            rule_request(family.number, RETURN_TABLE, _MARKED),
         ]
-        transact_unless(route, requests, errno.EEXIST)
-        self._write(nft, table, rules.return_rules(path.peers))
+        transact_unless(self._kernel.route, requests, errno.EEXIST)
+
+    # -- IPv6 ----------------------------------------------------------------------------------------------------------
+
+    def _apply_ipv6(self, path: DataPath, held: Collection[str], problems: dict[str, str]) -> None:
+        """A failure here rejects no task: the node removes its rules, and relays. held: see `ipv6_mesh_rules`."""
+        mesh, options, table = path.mesh, self._kernel.options, ("ip6", rules.MESH_TABLE)
+        self._has_ipv6 = False
+        if (
+            mesh is not None
+            and mesh.ipv6_ports is not None
+            and mesh.mtu >= _IPV6_MTU_MIN
+            and options.firewall
+            and options.policy.ipv6
+            and mesh_ipv6.is_enabled()
+            and (options.forwarding or mesh_ipv6.is_forwarded())
+        ):
+            ports = tuple(port for port in mesh.ipv6_ports if port.place not in problems)
+            with _noted(problems, (), "route IPv6 in the mesh"), contextlib.closing(Nftables()) as nft:
+                if ports:
+                    self._kernel.enable_ipv6_forwarding()
+                self._write(
+                    nft, table, rules.ipv6_mesh_rules(replace(path, mesh=replace(mesh, ipv6_ports=ports)), held)
+                )
+                self._connect_ipv6(mesh, path.peers)
+                self._move_flows(IPV6, ports, path.own)
+                self._has_ipv6 = True
+        if not self._has_ipv6 and (table in self._rules or self._opened_bridge):
+            with _noted(problems, (), "remove IPv6 from the mesh"), contextlib.closing(Nftables()) as nft:
+                self._disconnect_ipv6()
+                self._write(nft, table, rules.ipv6_mesh_rules(DataPath(), ()))
+                self._move_flows(IPV6, (), path.own)
+
+    def _connect_ipv6(self, mesh: Mesh, peers: Sequence[DataPeer]) -> None:
+        if not mesh.bridge_has_ipv6:
+            self._opened_bridge = mesh.bridge
+            mesh_ipv6.open_bridge(self._kernel.route, mesh.bridge)
+        if link := self._links.get(MESH_LINK):
+            mesh_ipv6.switch(MESH_LINK, on=True)
+            self._route_to_nodes(link, IPV6, {peer.number: "" for peer in peers})
+
+    def _disconnect_ipv6(self) -> None:
+        if self._opened_bridge:
+            with contextlib.suppress(FileNotFoundError):
+                mesh_ipv6.switch(self._opened_bridge, on=False)
+            self._opened_bridge = ""
+        if link := self._links.get(MESH_LINK):
+            link.set_neighbours({}, IPV6.name)
 
     # -- ports ---------------------------------------------------------------------------------------------------------
 
@@ -228,17 +319,8 @@ class LinuxOverlays:
         for port in ports:
             if port.place in self._bound or port.protocol == "sctp":
                 continue
-            with (
-                _noted(problems, [port.place], f"publish port {port.place} on this node"),
-                contextlib.ExitStack() as undo,
-            ):
-                is_tcp = port.protocol == "tcp"
-                held = undo.enter_context(socket.socket(type=socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM))
-                held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)  # despite connections in TIME_WAIT
-                held.bind(("", port.port))
-                held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
-                self._bound[port.place] = held
-                undo.pop_all()
+            with _noted(problems, [port.place], f"publish port {port.place} on this node"):
+                self._bound[port.place] = _bound(port, IPV4)
         return tuple(port for port in ports if port.place not in problems)
 
     def _publish(self, nft: Nftables, path: DataPath) -> None:
@@ -251,18 +333,42 @@ class LinuxOverlays:
             transact_unless(self._kernel.route, opened, errno.ENODEV)
             self._hairpins = veths
         self._write(nft, ("ip", rules.MESH_TABLE), rules.mesh_rules(path))
+        self._move_flows(IPV4, ports, path.own)
+
+    def _move_flows(self, family: Family, ports: Sequence[MeshPort], own: DataPeer) -> None:
+        """Let the flows of UDP that lead to no present task begin anew."""
+        before, entrances = self._udp_targets[family], {family.of_node(own.number), *self._addresses}
         targets = {
-            port.port: {address for address, _ in rules.mesh_targets(port)} for port in ports if port.protocol == "udp"
+            port.port: {address for address, _ in rules.mesh_targets(port, family)}
+            for port in ports
+            if port.protocol == "udp"
         }
-        if targets != self._udp_targets:
-            numbers, own = targets.keys() | self._udp_targets.keys(), rules.mesh_address(path.own.number)
+        if targets != before:
             conntrack.forget_misdirected(
-                numbers,
+                targets.keys() | before.keys(),
                 lambda asked, port, target: (
-                    target not in targets.get(port, ()) and (asked == own or asked in self._addresses)
+                    asked in entrances and rules.family_of(asked) is family and target not in targets.get(port, ())
                 ),
             )
-            self._udp_targets = targets
+            self._udp_targets[family] = targets
+
+
+def _outer_address(peer: DataPeer, link: Tunnel | Mesh) -> str:
+    return wire_address(peer.number) if link.is_encrypted else peer.address
+
+
+def _bound(port: MeshPort, family: Family) -> socket.socket:
+    """Return a socket that only keeps the port from other programs. Raises OSError."""
+    is_tcp = port.protocol == "tcp"
+    with contextlib.ExitStack() as undo:
+        held = undo.enter_context(socket.socket(family.number, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM))
+        if family is IPV6:
+            held.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)  # despite connections in TIME_WAIT
+        held.bind(("", port.port))
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        undo.pop_all()
+    return held
 
 
 @contextlib.contextmanager

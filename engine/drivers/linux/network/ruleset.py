@@ -107,6 +107,7 @@ add rule {family} {table} forward oifname @bridges drop
 add rule {family} {table} forward iifname @bridges accept
 add rule {family} {table} forward iifgroup {plugins} accept
 add rule {family} {table} forward oifgroup {plugins} ct status dnat accept
+add rule {family} {table} forward oifname "{mesh}" ct status dnat accept
 add rule {family} {table} publish dnat {ip} to {ip} daddr . meta l4proto . th dport map @published_at
 add rule {family} {table} publish dnat {ip} to meta l4proto . th dport map @published_any
 add rule {family} {table} postrouting ct status dnat {ip} saddr . oifname @home masquerade
@@ -117,7 +118,6 @@ add rule {family} {table} postrouting {ip} saddr @masqueraded {ip} saddr . oifna
 # Before DNAT, which would send a neighbouring host's packet for 127.0.0.1 to a container. The kernel itself drops these
 # packets only if `route_localnet` is off. `loopback0` is the interface through which Windows reaches WSL's loopback.
 _RULES_IPV4 = """
-add rule ip {table} forward oifname "{mesh}" ct status dnat accept
 add rule ip {table} raw ip daddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
 add rule ip {table} raw ip saddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
 add rule ip {table} prerouting fib daddr type local jump publish
@@ -135,7 +135,7 @@ add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type loc
 def base(policy: Policy) -> str:
     """Return everything except elements, as one transaction. Sets, maps and their elements are kept; chains are
     rewritten."""
-    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE, mesh=MESH_LINK)
+    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE)
     if policy.ipv6:
         text += _family(policy, "ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(table=TABLE)
     return text
@@ -157,6 +157,7 @@ def _family(policy: Policy, family: str, ip: str, address: str, icmp: str) -> st
         trusted="oifname @bridges" if policy.direct_routing else "iifname . oifname @trusted",
         user=USER_CHAIN,
         plugins=PLUGIN_GROUP,
+        mesh=MESH_LINK,
     )
 
 

@@ -6,10 +6,12 @@ firewall. Does not know: networks and endpoints.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -171,7 +173,8 @@ class Kernel:
 
     def enable_ipv6_forwarding(self) -> None:
         """The first network with IPv6 requests this, as in moby; without one the host's setting is not changed."""
-        if self.ipv6:
+        if self.ipv6 and self.options.forwarding:
+            _keep_router_advertisements()
             # Interfaces created later get the value of `default`, which may differ from that of `all`.
             self._enable_forwarding("net.ipv6.conf.default.forwarding", "ip6")
             self._enable_forwarding("net.ipv6.conf.all.forwarding", "ip6")
@@ -196,6 +199,16 @@ class Kernel:
         if self._deletions is not None:
             self._deletions.close()
         self._route = self._announcement = self._firewall = self._deletions = None
+
+
+def _keep_router_advertisements() -> None:
+    """When forwarding is turned on, the kernel deletes the routes that routers have advertised, and accepts no more,
+    except on interfaces with accept_ra=2. Give that to those that accept them now."""
+    settings = Path("/proc/sys/net/ipv6/conf")
+    for interface in settings.iterdir() if (settings / "all/forwarding").read_text() == "0\n" else ():
+        with contextlib.suppress(FileNotFoundError):  # It has just been removed.
+            if [(interface / name).read_text() for name in ("forwarding", "accept_ra")] == ["0\n", "1\n"]:
+                (interface / "accept_ra").write_text("2")
 
 
 def _running(part: T | None) -> T:

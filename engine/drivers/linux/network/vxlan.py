@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, rtnl
-from pyroute2.netlink.rtnl.fibmsg import FR_ACT_TO_TBL, fibmsg
+from pyroute2.netlink.rtnl.fibmsg import FR_ACT_TO_TBL, FR_ACT_UNREACHABLE, fibmsg
 from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NTF_SELF, NUD_NOARP, NUD_PERMANENT, ndmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
@@ -21,11 +21,13 @@ _REQUESTS_AT_ONCE = 128
 """The refusals of one send must fit into the socket's buffer."""
 _ONLINK = 4
 MAIN_TABLE = 254
+UNREACHABLE = 0
+"""In a rule instead of a table: its packets have no route."""
 
 
 class VxlanSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """source: of the outer packets; "" lets the route choose. bridge: that it is a port of, where it also answers ARP
-    for its neighbours; or "". alias: its mark."""
+    """source: of the outer packets; "" (or `::`) lets the route choose. bridge: that it is a port of, where it also
+    answers ARP for its neighbours; or "". alias: its mark."""
 
     vni: int
     port: int
@@ -44,7 +46,7 @@ class VxlanLink:
         self.index = 0
         self._route = route
         self._name = name
-        self._neighbours: Mapping[str, tuple[str, str]] = {}
+        self._neighbours: dict[str, Mapping[str, tuple[str, str]]] = {}
 
     def ensure(self) -> bool:
         """Create the device, or take over the one of an earlier engine. Return whether it had to be set up."""
@@ -60,7 +62,8 @@ class VxlanLink:
                 ("IFLA_VXLAN_LEARNING", 0),
                 ("IFLA_VXLAN_PROXY", int(bool(master))),
             ]
-            data += [("IFLA_VXLAN_LOCAL", settings.source)] if settings.source else []
+            if settings.source:
+                data.append(("IFLA_VXLAN_LOCAL6" if ":" in settings.source else "IFLA_VXLAN_LOCAL", settings.source))
             netlink.transact(
                 route,
                 [
@@ -76,10 +79,12 @@ class VxlanLink:
         self.index, self._neighbours = index, {}
         return True
 
-    def set_neighbours(self, wanted: Mapping[str, tuple[str, str]]) -> None:
-        """wanted: for each inner address, its MAC address and the outer address ("" if frames never leave for it)."""
-        stale = [(address, *way) for address, way in self._neighbours.items() if wanted.get(address) != way]
-        fresh = [(address, *way) for address, way in wanted.items() if self._neighbours.get(address) != way]
+    def set_neighbours(self, wanted: Mapping[str, tuple[str, str]], group: str = "") -> None:
+        """wanted: for each inner address, its MAC address and the outer address ("" if frames never leave for it).
+        Neighbours of other groups stay."""
+        known = self._neighbours.get(group, {})
+        stale = [(address, *way) for address, way in known.items() if wanted.get(address) != way]
+        fresh = [(address, *way) for address, way in wanted.items() if known.get(address) != way]
         for kind, changes in ((rtnl.RTM_DELNEIGH, stale), (rtnl.RTM_NEWNEIGH, fresh)):
             requests = [self._entry(kind, socket.AF_BRIDGE, outer, mac) for _, mac, outer in changes if outer]
             requests += [
@@ -89,7 +94,7 @@ class VxlanLink:
             requests += [self._entry(kind, socket.AF_BRIDGE, "", mac) for _, mac, _ in changes if self.settings.bridge]
             for start in range(0, len(requests), _REQUESTS_AT_ONCE):
                 transact_unless(self._route, requests[start : start + _REQUESTS_AT_ONCE], errno.ENOENT)
-        self._neighbours = wanted
+        self._neighbours[group] = wanted
 
     def _entry(self, kind: int, family: int, address: str, mac: str) -> bytes:
         """Without an address: the static entry that leads the bridge to this device."""
@@ -112,10 +117,10 @@ def transact_unless(route: socket.socket, requests: Sequence[bytes], *harmless: 
 
 
 def route_request(subnet: str, index: int, table: int = MAIN_TABLE, gateway: str = "") -> bytes:
-    """Return an IPv4 route through a link, which replaces an existing one. The gateway needs no route itself."""
+    """Return a route through a link, which replaces an existing one. The gateway needs no route itself."""
     address, _, length = subnet.partition("/")
     message = rtmsg()
-    message["family"], message["dst_len"] = socket.AF_INET, int(length)
+    message["family"], message["dst_len"] = socket.AF_INET6 if ":" in address else socket.AF_INET, int(length)
     message["proto"], message["type"] = rtnl.rt_proto["boot"], rtnl.rt_type["unicast"]
     message["scope"], message["flags"] = (rtnl.rt_scope["universe"], _ONLINK) if gateway else (rtnl.rt_scope["link"], 0)
     message["attrs"] = [
@@ -127,17 +132,20 @@ def route_request(subnet: str, index: int, table: int = MAIN_TABLE, gateway: str
     return netlink.encoded(message, rtnl.RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE)
 
 
-def rule_request(mark: int, table: int, *, present: bool) -> bytes:
-    """Add or delete the rule that packets with this upper half of their mark use a table. It passes for the kernel's,
-    because systemd-networkd removes all others."""
+def rule_request(
+    family: int, table: int, selectors: links.Attributes, *, priority: int = 0, present: bool = True
+) -> bytes:
+    """Add or delete the rule that some packets use a table. priority: by default the table's number. The rule passes
+    for the kernel's, because systemd-networkd removes all others."""
     message = fibmsg()
-    message["family"], message["action"] = socket.AF_INET, FR_ACT_TO_TBL
+    message["family"], message["action"] = family, FR_ACT_UNREACHABLE if table == UNREACHABLE else FR_ACT_TO_TBL
+    if "FRA_SRC" in dict(selectors):
+        message["src_len"] = 128 if family == socket.AF_INET6 else 32
     message["attrs"] = [
-        ("FRA_PRIORITY", table),
+        ("FRA_PRIORITY", priority or table),
         ("FRA_TABLE", table),
-        ("FRA_FWMARK", mark),
-        ("FRA_FWMASK", 0xFFFF0000),
         ("FRA_PROTOCOL", rtnl.rt_proto["kernel"]),
+        *selectors,
     ]
     if present:
         return netlink.encoded(message, rtnl.RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL)
