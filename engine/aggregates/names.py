@@ -67,8 +67,9 @@ class NameState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def name_key(kind: NameKind, name: str) -> str:
-    """Secrets and configs ignore the case of their names, as in swarmkit's store."""
-    return f"{kind.value}/{name.lower() if kind in (NameKind.SECRET, NameKind.CONFIG) else name}"
+    """Secrets, configs and services ignore the case of their names, as in swarmkit's store."""
+    ignores_case = kind in (NameKind.SECRET, NameKind.CONFIG, NameKind.SERVICE)
+    return f"{kind.value}/{name.lower() if ignores_case else name}"
 
 
 def evolve(state: NameState, event: NameReserved | NameReleased) -> NameState:

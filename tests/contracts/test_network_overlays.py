@@ -251,3 +251,20 @@ async def test_a_node_without_a_key_takes_no_clients_for_an_encrypted_mesh() -> 
         with udp() as client, pytest.raises(PermissionError):
             client.sendto(tunneled(4096, mesh_mac(2), "10.0.1.1", "240.0.0.2"), (OUTSIDE_ADDRESS, 4789))
         await overlays.apply(DataPath())
+
+
+async def test_the_mesh_works_on_an_engine_without_a_firewall() -> None:
+    async with open_world(NetworkingOptions(pool_size=1, firewall=False)) as world:
+        gateway = await world.network(18)
+        task = await world.container(gateway, 2)
+        overlays, admitted = await publish_ipv6(world, gateway, task)
+        assert not admitted
+        assert OUTSIDE_ADDRESS in await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080, within_s=30)
+        for address in ("127.0.0.1", "::1"):
+            assert await world.ask_tcp(-1, address, 8080, within_s=30)
+        await world.serve_tcp(-1, 22, address="127.0.0.1")
+        astray = ["sh", "-ec", "ip address flush lo; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet"]
+        await world.inside(task.netns_fd, lambda: subprocess.run(astray, check=True))
+        assert not await world.reaches(task.netns_fd, "127.0.0.1", 22)
+        assert await overlays.apply(DataPath()) == {}
+        assert not await world.reaches(task.netns_fd, "127.0.0.1", 22)

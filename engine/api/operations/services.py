@@ -102,7 +102,7 @@ class ServiceOperations:
         spec = self._checked(replace(spec, name=spec.name or random_names.generate(entropy.below)))
         service_id = ServiceID(new_id(entropy.token(ID_BYTES)))
         await self._manager.execute(
-            ReserveName(kind=NameKind.SERVICE, name=spec.name.lower(), owner=service_id),
+            ReserveName(kind=NameKind.SERVICE, name=spec.name, owner=service_id),
             CreateService(service_id=service_id, at=self._context.clock.now_ns(), revision=self._sealed(spec, request)),
             cause=cause_of(request),
         )
@@ -137,7 +137,7 @@ class ServiceOperations:
         service = self.find(reference)
         await self._manager.execute(
             RemoveService(service_id=service.id, at=self._context.clock.now_ns()),
-            ReleaseName(kind=NameKind.SERVICE, name=service.name.lower(), owner=service.id),
+            ReleaseName(kind=NameKind.SERVICE, name=service.name, owner=service.id),
             cause=cause,
         )
 

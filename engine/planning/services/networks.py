@@ -28,6 +28,7 @@ from engine.projections.cluster import ClusterViews
 NODE_NETWORKS = frozenset({"host", "bridge"})
 """Every node has these. In a spec, their names stand for their ids."""
 _ADDRESS_LENGTH_MAX = 46
+_NEEDS_IPV4 = "IPv4 cannot be disabled in a Swarm scoped network"
 FIRST_VNI = 4096
 SUBNETS_MAX = 64
 """Each container has a route to each."""
@@ -42,15 +43,17 @@ def create_swarm_network(
     Rejected."""
     _check(views, body)
     options, asked = dict(body.options or {}), body.ipam or IPAMBody()
+    if body.enable_ipv4 is False:
+        raise Rejected(Reason.INVALID, _NEEDS_IPV4)
     enable_ipv4, enable_ipv6 = ipam.families(body, options)
     vni, pools = 0, ipam.asked_pools(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
     if body.driver == OVERLAY.name or plugin is not None:
         require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
         if not enable_ipv4:
-            raise Rejected(Reason.INVALID, "IPv4 cannot be disabled in a Swarm scoped network")
+            raise Rejected(Reason.INVALID, _NEEDS_IPV4)
         require(len(pools) <= SUBNETS_MAX, f"a network can have at most {SUBNETS_MAX} subnets")
         pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=_space(views))
-        vni = _vni(views, options.get(VNI_OPTION, ""))
+        vni = _vni(views, options.get(VNI_OPTION, "").partition(",")[0])  # All subnets share one.
         if plugin is None:
             options[VNI_OPTION] = str(vni)
     settings = NetworkSettings(

@@ -235,7 +235,7 @@ class Executor:
             if not pull.lock.locked():
                 self._pulls.pop(key, None)
         if images.lookup(name) is None:
-            raise PortError("pull", f"No such image: {name}: {pull.error}")
+            raise PortError("pull", f"cannot pull {name}: {pull.error}" if pull.error else f"No such image: {name}")
 
     async def _try_pull(self, task: TaskState, item: SpecItem, *, is_here: bool) -> str:
         """Return why it has failed, or ""."""

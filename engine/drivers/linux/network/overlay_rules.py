@@ -190,8 +190,8 @@ def _entrance(
         }}"""
 
 
-def mesh_rules(path: DataPath) -> str:
-    """For IPv4."""
+def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
+    """For IPv4. has_firewall: ruleset.py closes what `route_localnet` and hairpins open on the bridge."""
     mesh, address = path.mesh, path.own.address
     if mesh is None:
         return _table("ip", MESH_TABLE)
@@ -206,6 +206,16 @@ def mesh_rules(path: DataPath) -> str:
         chain postrouting {{ type nat hook postrouting priority 99;
             ct status dnat ct original ip daddr != {own} ip saddr @hidden jump hide
             ct status dnat ct original ip daddr != {own} fib saddr type local jump hide
+        }}"""
+    if not has_firewall:
+        body += f"""
+        chain loopback {{ type filter hook prerouting priority -300;
+            iifname "{mesh.bridge}" ip daddr 127.0.0.0/8 drop
+            iifname "{mesh.bridge}" ip saddr 127.0.0.0/8 drop
+        }}
+        chain apart {{ type filter hook forward priority -1;
+            ct status dnat accept
+            iifname "{mesh.bridge}" oifname "{mesh.bridge}" drop
         }}"""
     return _table("ip", MESH_TABLE, body)
 

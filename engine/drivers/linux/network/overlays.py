@@ -51,6 +51,8 @@ class LinuxOverlays:
         self._rules: dict[tuple[str, str], str] = {}
         self._bound: dict[str, socket.socket] = {}
         self._udp_targets: dict[Family, dict[int, set[str]]] = {IPV4: {}, IPV6: {}}
+        self._loopback_switch = ""
+        """The sysctl that the mesh has set on the gateway bridge of an engine without a firewall."""
         self._has_ipv6 = False
         self._opened_bridge = ""
         """The gateway bridge, while it has IPv6 only for the mesh."""
@@ -132,8 +134,6 @@ class LinuxOverlays:
         problems: dict[str, str] = {}
         places = [port.place for port in path.mesh.ports] if path.mesh else []
         everything = [*places, *(tunnel.network_id for tunnel in path.tunnels)]
-        if not self._kernel.options.firewall:
-            return dict.fromkeys(everything, "overlay networks and the routing mesh need --iptables=true")
         with _noted(problems, everything, "protect the overlay networks"), contextlib.closing(Nftables()) as nft:
             tables = {
                 (each["table"]["family"], each["table"]["name"])
@@ -325,6 +325,7 @@ class LinuxOverlays:
 
     def _publish(self, nft: Nftables, path: DataPath) -> None:
         ports = path.mesh.ports if path.mesh else ()
+        self._write_mesh(nft, path)
         # With br_netfilter a container's connection to a published port stays on the gateway bridge, whose ports are
         # isolated. The forward chain then sees all of the bridge's packets, and lets only such connections pass.
         veths = {veth_name(endpoint.endpoint_id) for port in ports for endpoint in port.local}
@@ -332,8 +333,19 @@ class LinuxOverlays:
             opened = [links.set_bridge_port(veth, isolated=False, hairpin=True) for veth in veths - self._hairpins]
             transact_unless(self._kernel.route, opened, errno.ENODEV)
             self._hairpins = veths
-        self._write(nft, ("ip", rules.MESH_TABLE), rules.mesh_rules(path))
         self._move_flows(IPV4, ports, path.own)
+
+    def _write_mesh(self, nft: Nftables, path: DataPath) -> None:
+        """Without a firewall, 127.0.0.1 is routed to the gateway bridge only while the mesh's rules protect it."""
+        has_firewall = self._kernel.options.firewall
+        if path.mesh is None and self._loopback_switch:
+            with contextlib.suppress(FileNotFoundError):
+                namespaces.ensure_sysctls({self._loopback_switch: "0"})
+            self._loopback_switch = ""
+        self._write(nft, ("ip", rules.MESH_TABLE), rules.mesh_rules(path, has_firewall=has_firewall))
+        if path.mesh is not None and not has_firewall:
+            self._loopback_switch = f"net.ipv4.conf.{path.mesh.bridge.replace('.', '/')}.route_localnet"
+            namespaces.ensure_sysctls({self._loopback_switch: "1"})
 
     def _move_flows(self, family: Family, ports: Sequence[MeshPort], own: DataPeer) -> None:
         """Let the flows of UDP that lead to no present task begin anew."""
