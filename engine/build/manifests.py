@@ -37,13 +37,15 @@ class Attestation(msgspec.Struct, frozen=True, kw_only=True):
 
     def about(self, subjects: Mapping[str, str]) -> bytes:
         """Return the in-toto statement. subjects: digests by name."""
-        statement = {
-            "_type": "https://in-toto.io/Statement/v1",
-            "predicateType": self.predicate_type,
-            "subject": [{"name": name, "digest": digest_set(digest)} for name, digest in subjects.items()],
-            "predicate": msgspec.Raw(self.predicate),
-        }
-        return msgspec.json.encode(statement)
+        listed = (msgspec.json.encode({"name": name, "digest": digest_set(one)}) for name, one in subjects.items())
+        before, after = self.around_subjects()
+        return before + b",".join(listed) + after
+
+    def around_subjects(self) -> tuple[bytes, bytes]:
+        """Return the text of the statement before and after its subjects, which may be millions of files."""
+        kind = msgspec.json.encode(self.predicate_type)
+        before = b'{"_type":"https://in-toto.io/Statement/v1","predicateType":%s,"subject":[' % kind
+        return before, b'],"predicate":%s}' % self.predicate
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from random import Random
@@ -84,7 +85,11 @@ async def test_files_are_described_and_trees_subtracted(trees: BuildTrees) -> No
     await trees.write(BASE, {"same": b"1"})
     await trees.write(CONTEXT, {"same": b"1", "new": b"22"})
     await trees.subtract(STEP, (BASE,), (CONTEXT,))
-    assert await trees.checksums((STEP,)) == {"new": digest(b"22")}
+    assert [await trees.common_file((BASE,), (part,)) for part in (CONTEXT, STEP)] == ["same", ""]
+    await trees.discard(BASE)
+    await trees.attest(BASE, (STEP,), [(b"[", b"]"), (b"[[", b"]]")])
+    subjects = [{"name": "new", "digest": {"sha256": digest(b"22").removeprefix("sha256:")}}]
+    assert [json.loads(body) for body in (await trees.read((BASE,), ("0", "1"))).values()] == [subjects, [subjects]]
     assert [one.path for one in await trees.entries((CONTEXT,), "/", inside=True, pattern="s*")] == ["same"]
     assert [one.size for one in await trees.entries((CONTEXT,), "/new", inside=False)] == [2]
     with pytest.raises(PortError, match="no such file"):

@@ -278,6 +278,28 @@ async def test_an_implied_directory_takes_the_attributes_of_the_one_below(
     assert (stat.S_IMODE(found.st_mode), found.st_uid, found.st_mtime) == (0o2750, 1000, 77)
 
 
+@pytest.mark.parametrize("kind", [tarfile.SYMTYPE, tarfile.DIRTYPE])
+async def test_a_later_entry_replaces_an_implied_directory(storage: LinuxStorage, tmp_path: Path, kind: bytes) -> None:
+    """A link in its place must not lead the attributes of the lower layer to the host."""
+
+    def layer(*entries: tuple[str, bytes], uid: int) -> bytes:
+        out = io.BytesIO()
+        with tarfile.open(fileobj=out, mode="w") as tar:
+            for name, its_kind in entries:
+                entry = tarfile.TarInfo(name)
+                entry.type, entry.mode, entry.uid, entry.linkname = its_kind, 0o4777, uid, str(host)
+                tar.addfile(entry)
+        return out.getvalue()
+
+    (host := tmp_path / "host").mkdir()
+    (host / "program").touch()
+    before = host.stat(), (host / "program").stat()
+    lower = layer(("d", tarfile.DIRTYPE), ("d/program", tarfile.DIRTYPE), uid=1000)
+    chain = await unpacked(storage, lower, layer(("d/program/f", tarfile.REGTYPE), ("d", kind), uid=7))
+    assert (host.stat(), (host / "program").stat()) == before
+    assert os.lstat(f"{storage.layers.lowers(chain)[0]}/d").st_uid == 7
+
+
 async def test_the_read_write_layer_is_kept_until_it_is_discarded(storage: LinuxStorage) -> None:
     chain = await unpacked(storage, layer_of({"f": b"x"}))
     rootfs = await storage.rootfs.prepare(CONTAINER, chain, volatile=False)

@@ -175,8 +175,13 @@ class BuildTrees(Protocol):
         pattern: for these names. Raises PortError(NOT_FOUND)."""
         ...
 
-    async def checksums(self, tree: Tree) -> Mapping[str, str]:
-        """Return the digest of each regular file, by its path without a leading slash."""
+    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+        """Make a sealed part with a file for each in-toto statement, named by its index. statements: the text before
+        and after the subjects. Those are the tree's regular files, without a leading slash."""
+        ...
+
+    async def common_file(self, first: Tree, second: Tree) -> str:
+        """Return the first path that is a regular file in both trees, without a leading slash; "" if there is none."""
         ...
 
     async def archive_time(self, part: Part) -> int:

@@ -7,9 +7,10 @@ is made by file operations. Source: moby/buildkit exporter/local, exporter/tar.
 from __future__ import annotations
 
 import posixpath
+from itertools import combinations
 
 from engine.build.messages import NS
-from engine.build.operations import NONE, Copy, FileAction, MakeFile
+from engine.build.operations import NONE, Copy, FileAction
 from engine.build.outputs import Output, invalid
 from engine.drivers.ports.build_trees import Tree
 from engine.reactors.build.image_outputs import Built
@@ -35,7 +36,9 @@ async def _arranged(builds: Builds, build: Build, output: Output, built: Built) 
     is_split = built.by_platform if output.split is None else output.split
     is_mixed = len(built.products) > 1 and not is_split
     actions: list[FileAction] = []
-    owners: dict[str, str] = {}
+    sources = [product.tree for product in built.products]
+    if is_mixed:
+        await _refuse_common_files(builds, built)
     for number, product in enumerate(built.products):
         platform = product.image.id.replace("/", "_")
         folder = f"/{platform}/" if is_split else "/"
@@ -44,19 +47,25 @@ async def _arranged(builds: Builds, build: Build, output: Output, built: Built) 
         if not (is_split or is_mixed or attestations) and epoch_s is None:
             return product.tree
         time = NONE if epoch_s is None else epoch_s * NS
-        files = await builds.trees.checksums(product.tree) if attestations or is_mixed else {}
-        for path in files if is_mixed else ():
-            if (owner := owners.setdefault(path, product.image.id)) != product.image.id:
-                raise invalid(
-                    f"cannot overwrite {path} from {owner} with {product.image.id} when split option is disabled"
-                )
         copy = Copy(src="/", dest=folder, mode=NONE, timestamp=time, dir_contents=True, create_dest=True)
         actions.append(FileAction(input=NONE, secondary_input=number, copy=copy))
-        for one in attestations:
+        if attestations:
+            statements = build.temporary_part(builds.new_id())
+            await builds.trees.attest(statements, product.tree, [one.around_subjects() for one in attestations])
+            sources.append((statements,))
+        for index, one in enumerate(attestations):
             stem, extension = posixpath.splitext(output.prefix + posixpath.basename(one.file))
             path = f"{folder}{stem}.{platform}{extension}" if is_mixed else f"{folder}{stem}{extension}"
-            file = MakeFile(path=path, mode=0o600, data=one.about(files), timestamp=time)
-            actions.append(FileAction(input=NONE, secondary_input=NONE, mkfile=file))
+            copy = Copy(src=f"/{index}", dest=path, mode=0o600, timestamp=time)
+            actions.append(FileAction(input=NONE, secondary_input=len(sources) - 1, copy=copy))
     part = build.temporary_part(builds.new_id())
-    await builds.trees.edit(part, (), actions, [product.tree for product in built.products])
+    await builds.trees.edit(part, (), actions, sources)
     return (part,)
+
+
+async def _refuse_common_files(builds: Builds, built: Built) -> None:
+    for first, second in combinations(built.products, 2):
+        if path := await builds.trees.common_file(first.tree, second.tree):
+            raise invalid(
+                f"cannot overwrite {path} from {first.image.id} with {second.image.id} when split option is disabled"
+            )

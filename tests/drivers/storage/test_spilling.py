@@ -84,6 +84,9 @@ async def built(root: Path) -> tuple[object, ...]:
         await trees.edit(STEP, (), [copy("/", "/")], [(CONTEXT,)])
         digests = [await trees.digests((part,), [Selection(path="d/*", wildcard=True)]) for part in (CONTEXT, STEP)]
         assert digests[0] == digests[1]
+        await trees.subtract(NEXT, (CONTEXT,), (BASE,))
+        assert await trees.read((CONTEXT, NEXT), ("d/m", "d/z")) == {"d/m": b"text"}
+        assert await trees.common_file((BASE,), (CONTEXT,)) == "d/0000"
         return digests, await trees.pack(STEP, unclaimed), await trees.usages([CONTEXT])
     finally:
         await storage.workers.retire(idle_s=0)

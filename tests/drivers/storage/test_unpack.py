@@ -127,7 +127,7 @@ def test_every_kind_of_file_keeps_its_attributes(tmp_path: Path) -> None:
     assert stat.S_ISFIFO(os.stat(root / "pipe").st_mode)
     assert os.readlink(root / "l") == "t" * 300 and os.lstat(root / "l").st_uid == 5
     assert (root / "é/ü").exists() and (root / ("n" * 200)).exists()
-    assert unpacker.implied == ["é".encode()]
+    assert [path for path, _ in unpacker.implied.items()] == ["é".encode()]
 
 
 def test_a_later_entry_takes_the_place_of_an_earlier_one(tmp_path: Path) -> None:

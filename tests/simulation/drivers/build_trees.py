@@ -6,6 +6,7 @@ import ast
 import fnmatch
 import hashlib
 import io
+import json
 import tarfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -121,8 +122,15 @@ class SimulatedBuildTrees(Port):
         found = (Stat(path=name.rpartition("/")[2], size=len(body)) for name, body in sorted(files.items()))
         return tuple(one for one in found if fnmatch.fnmatch(one.path, pattern or "*"))
 
-    async def checksums(self, tree: Tree) -> Mapping[str, str]:
-        return {path: f"sha256:{hashlib.sha256(body).hexdigest()}" for path, body in self._files(tree).items()}
+    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+        subjects = ",".join(
+            json.dumps({"name": path, "digest": {"sha256": hashlib.sha256(body).hexdigest()}})
+            for path, body in sorted(self._files(tree).items())
+        ).encode()
+        await self.write(part, {str(number): subjects.join(around) for number, around in enumerate(statements)})
+
+    async def common_file(self, first: Tree, second: Tree) -> str:
+        return min(self._files(first).keys() & self._files(second).keys(), default="")
 
     async def archive_time(self, part: Part) -> int:
         raise PortError("read archive", "this machine's files have no times", fault=Fault.NOT_IMPLEMENTED)

@@ -43,7 +43,7 @@ from engine.drivers.linux.storage.part_durability import names_in, recover_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.rootfs import make_init_layer
 from engine.drivers.linux.storage.stubs import remove_stubs
-from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE
+from engine.drivers.linux.storage.trees import IMPLIED, LAYER_ROOT_MODE
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
 from engine.drivers.ports.runtime import RootFilesystem
@@ -308,8 +308,13 @@ class LinuxBuildTrees:
         entries = (decode(base64.b64decode(one), Stat) for one in await self._run("list_entries", given))
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
-    async def checksums(self, tree: Tree) -> Mapping[str, str]:
-        return dict(await self._run("checksum_files", {"lowers": self.directories(tree)}))
+    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+        given = {"lowers": self.directories(tree), "statements": msgspec.to_builtins(statements)}
+        async with self._making(part, ()) as directory:
+            await self._run("attest_tree", {**given, "directory": f"{directory}/diff"})
+
+    async def common_file(self, first: Tree, second: Tree) -> str:
+        return str(await self._run("common_file", {"trees": [self.directories(first), self.directories(second)]}))
 
     async def archive_time(self, part: Part) -> int:
         return int(await self._run("newest_in_archive", {"directory": self.directories((part,))[0]}))
@@ -324,10 +329,10 @@ class LinuxBuildTrees:
         lowers = self.directories((layer,))
         async with self._making(part, lowers) as directory, self._tasks:
             fields = {"directory": f"{directory}/diff", "expects": "", "hashed": False, "below": None}
+            fields["implied"] = f"{directory}/{IMPLIED}"
             with as_port_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
-                found = await self._workers.run_next("unpack", fields, data=blob.fileno())
-                inherit = partial(inherit_directories, f"{directory}/diff", found["implied"], lowers)
-                await trio.to_thread.run_sync(inherit, limiter=self._limiter)
+                await self._workers.run_next("unpack", fields, data=blob.fileno())
+                await trio.to_thread.run_sync(inherit_directories, directory, lowers, limiter=self._limiter)
                 _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:

@@ -28,7 +28,7 @@ from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 from engine.drivers.linux.storage.speculative_unpack import GUESSES_MAX, EarlyLayers
-from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE, Tree, Trees
+from engine.drivers.linux.storage.trees import IMPLIED, LAYER_ROOT_MODE, Tree, Trees
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.storage.xattrs import is_private
 from engine.drivers.ports.storage import Layer, Progress, StorageInventory
@@ -233,14 +233,21 @@ class LinuxLayerStore:
 
 def _publish(places: Places, tree: Tree, meta: LayerMeta, lowers: tuple[str, ...]) -> None:
     """Set the attributes of implied directories, write meta.json, and rename the directory."""
-    inherit_directories(f"{tree.directory}/diff", tree.implied, lowers)
+    inherit_directories(tree.directory, lowers)
     _install(places, tree.directory, meta)
 
 
-def inherit_directories(diff: str, implied: Sequence[str], lowers: tuple[str, ...]) -> None:
-    """Give the directories without an entry in the archive the attributes that they have below. Raises OSError."""
-    for path in ("", *implied):
-        _inherit(diff, path, lowers, root=path == "")
+def inherit_directories(directory: str, lowers: tuple[str, ...]) -> None:
+    """Give the directories without an entry in the archive the attributes that they have below. directory: has `diff`
+    and IMPLIED. Raises OSError."""
+    diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
+    if stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE:  # otherwise the archive has an entry for its root
+        _inherit(diff, b".", lowers)
+    if os.path.exists(implied):
+        with open(implied) as lines:
+            for line in lines:
+                _inherit(diff, bytes.fromhex(line), lowers)
+        os.unlink(implied)
 
 
 def _install(places: Places, directory: str, meta: LayerMeta) -> None:
@@ -256,27 +263,30 @@ def _install(places: Places, directory: str, meta: LayerMeta) -> None:
             raise  # Otherwise the layer exists already. It is the same one, because layers are addressed by content.
 
 
-def _inherit(diff: str, path: str, lowers: tuple[str, ...], *, root: bool) -> None:
+def _inherit(diff: str, path: bytes, lowers: tuple[str, ...]) -> None:
     """Take owner, mode, times and xattrs from the same directory in the topmost lower layer that has it."""
-    resolve = kernel.RESOLVE_BENEATH | kernel.RESOLVE_NO_SYMLINKS
-    target = f"{diff}/{path}" if path else diff
-    if root and os.stat(target).st_mode & 0o7777 != LAYER_ROOT_MODE:
-        return  # the archive has an entry for its root
     for lower in lowers:
-        with contextlib.suppress(OSError), _opened(lower) as lower_fd:
-            fd = kernel.openat2(lower_fd, os.fsencode(path) or b".", _PATH_DIR, resolve=resolve)
-            try:
-                found = os.fstat(fd)
-                os.chown(target, found.st_uid, found.st_gid)
-                os.chmod(target, stat.S_IMODE(found.st_mode))
-                source = f"/proc/self/fd/{fd}"
-                for name in os.listxattr(source):
-                    if not is_private(name):
-                        os.setxattr(target, name, os.getxattr(source, name))
-                os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
-            finally:
-                os.close(fd)
+        with contextlib.suppress(OSError), _directory_in(lower, path) as source, _directory_in(diff, path) as target:
+            found = os.stat(source)
+            os.chown(target, found.st_uid, found.st_gid)
+            os.chmod(target, stat.S_IMODE(found.st_mode))
+            for name in os.listxattr(source):
+                if not is_private(name):
+                    os.setxattr(target, name, os.getxattr(source, name))
+            os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
             return
+
+
+@contextlib.contextmanager
+def _directory_in(root: str, path: bytes) -> Iterator[str]:
+    """Yield a name for a directory of a layer. No link is followed: a later entry of the archive may have replaced the
+    directory by a link to the host. Raises OSError."""
+    with _opened(root) as root_fd:
+        fd = kernel.openat2(root_fd, path, _PATH_DIR, resolve=kernel.RESOLVE_BENEATH | kernel.RESOLVE_NO_SYMLINKS)
+    try:
+        yield f"/proc/self/fd/{fd}"
+    finally:
+        os.close(fd)
 
 
 @contextlib.contextmanager

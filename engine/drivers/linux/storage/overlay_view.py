@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 
+from engine.drivers.linux.storage.spilling import Table, sorted_names
 from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR, REDIRECT_XATTR
 
 
@@ -53,11 +55,11 @@ def lower_entry(directories: list[bytes], name: bytes) -> tuple[os.stat_result |
     return top, merged
 
 
-def names_below(directories: list[bytes]) -> list[bytes]:
+def names_below(directories: list[bytes]) -> Iterator[bytes]:
     """Return the visible names in merged directories, sorted."""
-    seen: dict[bytes, bool] = {}
+    seen = Table()
     for directory in directories:
-        for name in os.listdir(directory):
-            if name not in seen:
-                seen[name] = not is_whiteout(os.lstat(directory + b"/" + name))
-    return sorted(name for name, visible in seen.items() if visible)
+        for name in sorted_names(directory):
+            if seen.get(name) is None:
+                seen[name] = b"" if is_whiteout(os.lstat(directory + b"/" + name)) else b"visible"
+    return (name for name, visible in seen.items() if visible)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from engine.drivers.linux.storage.overlay_view import lower_entry, names_below
+from engine.drivers.linux.storage.spilling import Table, sorted_names
 from engine.drivers.linux.storage.tar_writer import TreeWriter, header
 from engine.drivers.linux.storage.unpack import WHITEOUT_PREFIX
 
@@ -21,12 +23,12 @@ if TYPE_CHECKING:
 MODIFIED, ADDED, DELETED = 0, 1, 2
 
 
-def compared(fields: DiffFields) -> list[tuple[bytes, int]]:
+def compared(fields: DiffFields) -> Iterator[tuple[bytes, int]]:
     """Return (path, kind), sorted. fields: upper (the container's tree), lowers (the image's, merged, topmost
     first)."""
-    found: list[tuple[bytes, int]] = []
+    found = Table()
     _walk(os.fsencode(fields["upper"]), [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
-    return sorted(found)
+    return ((path, int(kind)) for path, kind in found.items())
 
 
 def changed_size(fields: DiffFields) -> int:
@@ -56,22 +58,21 @@ def archive_compared(writer: TreeWriter, fields: DiffFields) -> None:
             writer.entry(upper + path, path[1:], os.lstat(upper + path))
 
 
-def _walk(upper: bytes, lowers: list[bytes], path: bytes, found: list[tuple[bytes, int]]) -> None:
-    """Append the changes below one directory."""
-    names = os.listdir(upper)
-    found += [(path + b"/" + name, DELETED) for name in set(names_below(lowers)) - set(names)]
-    for name in names:
+def _walk(upper: bytes, lowers: list[bytes], path: bytes, found: Table) -> bool:
+    """Add the changes below one directory, with their kinds as digits. Return whether there are any."""
+    has_changes = False
+    for name in names_below(lowers):
+        if not os.path.lexists(upper + b"/" + name):
+            found[path + b"/" + name], has_changes = b"%d" % DELETED, True
+    for name in sorted_names(upper):
         here, place = upper + b"/" + name, path + b"/" + name
         with contextlib.suppress(FileNotFoundError):
             attributes = os.lstat(here)
             below, merged = lower_entry(lowers, name)
-            before = len(found)
-            if stat.S_ISDIR(attributes.st_mode):
-                _walk(here, merged, place, found)
-            if below is None:
-                found.append((place, ADDED))
-            elif len(found) > before or not _same(attributes, below):
-                found.append((place, MODIFIED))
+            differs_inside = stat.S_ISDIR(attributes.st_mode) and _walk(here, merged, place, found)
+            if below is None or differs_inside or not _same(attributes, below):
+                found[place], has_changes = b"%d" % (ADDED if below is None else MODIFIED), True
+    return has_changes
 
 
 def _same(attributes: os.stat_result, below: os.stat_result) -> bool:

@@ -19,16 +19,16 @@ from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.ports.storage import Progress
 
 LAYER_ROOT_MODE = 0o755
+IMPLIED = "implied"
+"""Beside `diff`: the list of the directories without an entry in the archive. It may be too long for memory."""
 
 
 class Tree(msgspec.Struct, frozen=True, kw_only=True):
-    """directory: the caller renames or discards it; the files are in `diff`. implied: directories without an entry of
-    their own. diff_id: "" if it was not requested."""
+    """directory: the caller renames or discards it; the files are in `diff`. diff_id: "" if it was not requested."""
 
     directory: str
     size: int
     entries: int
-    implied: tuple[str, ...]
     diff_id: str
 
 
@@ -62,10 +62,10 @@ class Trees:
             fields = {"directory": f"{directory}/diff", "expects": expects, "hashed": hashed, "below": below}
             async with self._workers.limiter:
                 outcome: dict[str, Any] = await self._workers.run_next(
-                    "unpack", fields, data=blob,
+                    "unpack", {**fields, "implied": f"{directory}/{IMPLIED}"}, data=blob,
                     on_progress=None if progress is None else lambda done: progress(done, size),
                 )  # fmt: skip
         except BaseException:
             self._places.discard(directory)
             raise
-        return Tree(directory=directory, **{**outcome, "implied": tuple(outcome["implied"])})
+        return Tree(directory=directory, **outcome)

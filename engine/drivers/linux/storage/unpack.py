@@ -97,8 +97,8 @@ class Unpacker:
         self.size = 0
         """Bytes of file content that were written."""
         self.entries = 0
-        self.implied: list[bytes] = []
-        """Directories of a layer that were created only because something is in them."""
+        self.implied = Table()
+        """Directories of a layer that were created only because something is in them, as keys."""
 
     def apply(self, reader: TarReader) -> None:
         """Apply all entries, then the times of directories. Raises UnpackError, TarError, OSError."""
@@ -137,6 +137,7 @@ class Unpacker:
         self._makers[entry.kind](entry, directory, base, reader)
         if entry.kind == DIRECTORY:
             self._directory_times[path] = b"%d" % entry.mtime_ns
+            self.implied.pop(path)
 
     # --- kinds -------------------------------------------------------------------------------------------------------
 
@@ -369,7 +370,7 @@ class Unpacker:
                 _set_opaque(directory, base)
         else:
             if self._rules.layer:
-                self.implied.append(parent)
+                self.implied[parent] = b""
         return openat2(self._root_fd, path, _PATH_DIR, resolve=self._resolve)
 
     def _forget_dirs(self, keep: int = -1) -> None:

@@ -8,15 +8,19 @@ from __future__ import annotations
 import base64
 import fnmatch
 import hashlib
+import json
 import os
+import shutil
 import stat
 import tempfile
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
 from engine.drivers.linux.storage.rooted import Root, split, walk
-from engine.drivers.linux.storage.spilling import Table
+from engine.drivers.linux.storage.spilling import Table, sorted_names
 from engine.drivers.linux.storage.tar_reader import REGULAR, TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter
 from engine.drivers.linux.storage.tasks.building import stage_of, with_stdin
@@ -41,7 +45,9 @@ def list_entries(fields: Fields) -> list[str]:
         fd = root.directory(place if fields["inside"] else split(place)[0])
         names = [split(place)[1] or b"."]
         if fields["inside"]:
-            names = sorted(map(os.fsencode, fnmatch.filter(os.listdir(fd), fields["pattern"] or "*")))
+            pattern = fields["pattern"] or "*"
+            matching = (name for name in sorted_names(fd) if fnmatch.fnmatch(os.fsdecode(name), pattern))
+            names = list(islice(matching, ENTRIES_MAX + 1))
         if len(names) > ENTRIES_MAX:
             raise TaskError("invalid", f"{fields['path']} has more than {ENTRIES_MAX} entries")
         entries = [described(fd, name, os.lstat(name, dir_fd=fd), Table()) for name in names]
@@ -51,19 +57,42 @@ def list_entries(fields: Fields) -> list[str]:
     return [base64.b64encode(packets.encoded(entry)).decode() for entry in entries]
 
 
-def checksum_files(fields: Fields) -> dict[str, str]:
-    """Return the digest of each regular file by its path. stdin: lowers."""
+def attest_tree(fields: Fields) -> None:
+    """Write statements about the regular files of a tree. stdin: lowers, directory (exists, empty), statements (for
+    each, the text before and after its subjects, in base64)."""
     fields = with_stdin(fields)
-    digests = {}
+    with stage_of(fields["place"]) as stage, tempfile.TemporaryFile(dir=fields["directory"]) as subjects:
+        root, separator = stage.readable(fields["lowers"]), b""
+        for path in _regular_files(root):
+            with open(root.open(path, os.O_RDONLY), "rb", buffering=0) as file:
+                digest = hashlib.file_digest(file, "sha256").hexdigest()
+            subject = {"name": path.decode(errors="replace"), "digest": {"sha256": digest}}
+            subjects.write(separator + json.dumps(subject, separators=(",", ":"), ensure_ascii=False).encode())
+            separator = b","
+        for number, (before, after) in enumerate(fields["statements"]):
+            subjects.seek(0)
+            with open(f"{fields['directory']}/{number}", "xb") as statement:
+                statement.write(base64.b64decode(before))
+                shutil.copyfileobj(subjects, statement)
+                statement.write(base64.b64decode(after))
+
+
+def common_file(fields: Fields) -> str:
+    """Return the first path that is a regular file in two trees, or "". stdin: trees (two lists of directories)."""
+    fields = with_stdin(fields)
     with stage_of(fields["place"]) as stage:
-        root = stage.readable(fields["lowers"])
-        fd = root.directory(b"")
-        for path, found in walk(fd, b""):
-            if stat.S_ISREG(found.st_mode):
-                with open(root.open(path, os.O_RDONLY), "rb", buffering=0) as file:
-                    digests[path.decode(errors="replace")] = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
-        os.close(fd)
-    return digests
+        first, second = map(stage.readable, fields["trees"])
+        seen = Table()
+        for path in _regular_files(first):
+            seen[path] = b""
+        common = (path for path in _regular_files(second) if seen.get(path) is not None)
+        return min(common, default=b"").decode(errors="replace")
+
+
+def _regular_files(root: Root) -> Iterator[bytes]:
+    fd = root.directory(b"")
+    yield from (path for path, found in walk(fd, b"") if stat.S_ISREG(found.st_mode))
+    os.close(fd)
 
 
 def newest_in_archive(fields: Fields) -> int:

@@ -24,8 +24,9 @@ _CHUNKS_AHEAD = 4
 
 def unpack_layer(fields: dict[str, Any]) -> dict[str, Any]:
     """fields: directory (exists, empty), hashed: whether to compute the DiffID, expects: the required DiffID ("" for
-    any), below: None, or a directory ("" for an empty one) to whose copy the layer is applied. Returns size, entries,
-    implied, diff_id ("" unless hashed)."""
+    any), below: None, or a directory ("" for an empty one) to whose copy the layer is applied, implied (optional): a
+    file for the directories without an entry, made only if there are any; each line is a path in hex. Returns size,
+    entries, diff_id ("" unless hashed)."""
     directory, hashed, below = fields["directory"], fields["hashed"], fields["below"]
     if below:
         copy_tree(below, directory)
@@ -44,12 +45,10 @@ def unpack_layer(fields: dict[str, Any]) -> dict[str, Any]:
     found, expected = source.digest(), fields["expects"]
     if hashed and expected and found != expected:
         raise TaskError("invalid", f"layers from manifest don't match image configuration: {found} is not {expected}")
-    return {
-        "size": unpacker.size,
-        "entries": unpacker.entries,
-        "implied": [os.fsdecode(path) for path in unpacker.implied],
-        "diff_id": found if hashed else "",
-    }
+    if "implied" in fields and any(unpacker.implied.items()):
+        with open(fields["implied"], "x") as file:
+            file.writelines(f"{path.hex()}\n" for path, _ in unpacker.implied.items())
+    return {"size": unpacker.size, "entries": unpacker.entries, "diff_id": found if hashed else ""}
 
 
 class _Ahead:
