@@ -1,7 +1,7 @@
 """Imports at first use what most engines never use.
 
 Quart imports templates, a test client, a development server and a second event loop's server, which together take a
-tenth of a second and 7 MiB at each start. HTTP/2, D-Bus and tracked flows are needed only on some hosts.
+tenth of a second and 7 MiB at each start. HTTP/2, DNS, D-Bus and tracked flows are needed only on some hosts.
 
 While the engine is imported, these modules are replaced by stand-ins that import them when they are needed.
 Python 3.15 can do this itself (PEP 810).
@@ -47,7 +47,7 @@ RARELY_USED = {
     "importlib.metadata": "version entry_points",
     "multiprocessing.synchronize": "Event",
     "h2.events": "",
-    **dict.fromkeys(("code", "difflib", "idna", "mimetypes", "pdb", "tomllib"), ""),
+    **dict.fromkeys(("code", "difflib", "dnslib", "idna", "mimetypes", "pdb", "tomllib"), ""),
     "pprint": "pformat",
     "logging.config": "dictConfig fileConfig",
     "urllib.request": "Request",

@@ -66,10 +66,13 @@ async def use_huge_pages() -> None:
 
 
 def _collapse_full_pages() -> None:
-    """Only ranges that are almost wholly in use are moved, so the process hardly grows."""
+    """Only ranges that are almost wholly in use are moved, so the process hardly grows. Free memory is returned
+    first, where the C library can."""
+    libc, size = ctypes.CDLL(None), ctypes.c_size_t(HUGE_PAGE_BYTES)
+    with suppress(AttributeError):
+        libc.malloc_trim(0)
     if "[never]" in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
         return
-    libc, size = ctypes.CDLL(None), ctypes.c_size_t(HUGE_PAGE_BYTES)
     present = ctypes.create_string_buffer(HUGE_PAGE_BYTES // os.sysconf("SC_PAGESIZE"))
     for span, rights, _, _, inode, *_ in map(bytes.split, Path("/proc/self/maps").read_bytes().splitlines()):
         if (rights, inode) != (b"rw-p", b"0"):

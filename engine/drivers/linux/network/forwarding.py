@@ -10,7 +10,6 @@ import socket
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 
-import dnslib
 import trio
 
 from engine.drivers.linux.network.questions import failure
@@ -20,7 +19,8 @@ TIMEOUT_S = 4.0
 CONCURRENT_MAX = 1024
 _PORT = 53
 _ANSWER_BYTES_MAX = 65535
-_SERVFAIL, _REFUSED = dnslib.RCODE.SERVFAIL, dnslib.RCODE.REFUSED
+_SERVFAIL, _REFUSED = 2, 5
+"""RFC 1035, 4.1.1."""
 
 
 Open = Callable[[socket.AddressFamily, socket.SocketKind], Awaitable[trio.socket.SocketType]]

@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 import dnslib
 import trio
-from dnslib.label import DNSBuffer, DNSLabelError
 
 from engine.aggregates.values.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.ids import ContainerID, NetworkID
@@ -48,7 +47,8 @@ _ID_BYTES = 2
 _REMEMBERED_MAX = 256
 _TCP_IDLE_S = 10
 _TCP_CONNECTIONS_MAX = 128
-_ADDRESS_TYPES = {dnslib.QTYPE.A: "ipv4_address", dnslib.QTYPE.AAAA: "ipv6_address"}
+_ADDRESS_TYPES = {1: "ipv4_address", 28: "ipv6_address"}
+"""A and AAAA, as numbers because dnslib is imported at the first query."""
 
 
 class _Sandbox:
@@ -327,8 +327,8 @@ def _pointer(query: dnslib.DNSRecord, name: str) -> dnslib.DNSRecord:
 def _fits(name: str) -> bool:
     """Whether the name is valid in DNS: names of containers and networks may have labels of more than 63 bytes."""
     try:
-        DNSBuffer().encode_name(name)
-    except (DNSLabelError, UnicodeError):
+        dnslib.DNSBuffer().encode_name(name)
+    except (dnslib.DNSLabelError, UnicodeError):
         return False
     return True
 
