@@ -20,6 +20,9 @@ from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.platform import Platform
 
+BUILDS_KEPT = 16
+"""Every build from the cache has the same image as its result, so the state has only the first and the newest."""
+
 
 class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
     """One layer: the blob as received, and the tree unpacked from it. size: bytes unpacked."""
@@ -39,7 +42,7 @@ class ImageCommand(Command, frozen=True, kw_only=True):
 
 
 class AddImage(ImageCommand, frozen=True, kw_only=True):
-    """All content is stored and verified. Adding an existing image changes nothing. created_at: from the image's
+    """All content is stored and verified. For an existing image, only `build` counts. created_at: from the image's
     configuration (ns, 0 if unknown). at: when it was added here. manifest: None if the image never had one."""
 
     at: int
@@ -52,6 +55,8 @@ class AddImage(ImageCommand, frozen=True, kw_only=True):
     parent: ImageID = ImageID("")
     origin: str = ""
     """The operation that added it: `pull`, `load`, `import`, `commit`, `build`."""
+    build: str = ""
+    """The reference of the build that made it."""
 
 
 class TagImage(ImageCommand, frozen=True, kw_only=True):
@@ -127,6 +132,14 @@ class ImageAdded(Event, frozen=True, kw_only=True):
     origin: str = ""
 
 
+class ImageBuilt(Event, frozen=True, kw_only=True):
+    """The image is the result of a build. build: its reference in `docker buildx history`."""
+
+    NAME: ClassVar[str] = "image.built"
+    at: int
+    build: str
+
+
 class ImageTagged(Event, frozen=True, kw_only=True):
     """index: the digest of the index that the name refers to; "" if it refers to the image itself."""
 
@@ -185,6 +198,7 @@ class ImageRemoved(Event, frozen=True, kw_only=True):
 
 ImageEvent = (
     ImageAdded
+    | ImageBuilt
     | ImageTagged
     | ImageUntagged
     | RepositoryDigestRecorded
@@ -204,6 +218,7 @@ class ImageStatus(enum.Enum):
 
 TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.ABSENT, ImageAdded): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageBuilt): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
@@ -216,7 +231,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
 
 
 class Membership(msgspec.Struct, frozen=True, kw_only=True):
-    """An index that contains the image, and the image's manifest in it. An index that was built here
+    """An index that contains the image, and the image's manifest in it. An index that was built or loaded here
     also has layers: the blobs that this manifest names, lowest first; and attestations: their manifest, followed by the
     blobs in it."""
 
@@ -230,7 +245,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     """references: tags; repository_digests: `repo@digest`; both canonical. tagged_at: time of the newest tag.
     compressed: for layers stored uncompressed, the compressed blob for registries, by the digest of the uncompressed
     one. indexes: the indexes that contain the image, by digest. tagged_indexes: tags that refer to one of these
-    indexes."""
+    indexes. sources: all repository digests that it ever had. builds: references and times, oldest first."""
 
     image_id: ImageID
     status: ImageStatus = ImageStatus.ABSENT
@@ -248,6 +263,8 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     compressed: Mapping[Digest, Descriptor] = {}
     indexes: Mapping[Digest, Membership] = {}
     tagged_indexes: Mapping[str, Digest] = {}
+    sources: frozenset[str] = frozenset()
+    builds: tuple[tuple[str, int], ...] = ()
 
     @property
     def size(self) -> int:
@@ -268,7 +285,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(layer.chain_id for layer in self.layers)
 
     def as_in(self, index: Digest) -> ImageState:
-        """Return the image with the manifest and the blobs that it has in an index that was built here."""
+        """Return the image with the manifest and the blobs that it has in an index that was built or loaded here."""
         member = self.indexes[index]
         if len(member.layers) != len(self.layers):
             return self
@@ -302,6 +319,9 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
                 labels=event.labels,
                 parent=event.parent,
             )
+        case ImageBuilt():
+            first, *later = (*state.builds, (event.build, event.at))
+            return replace(state, builds=(first, *later[1 - BUILDS_KEPT :]))
         case ImageTagged():
             others = _without(state.tagged_indexes, event.reference)
             return replace(
@@ -318,7 +338,8 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
                 tagged_indexes=_without(state.tagged_indexes, event.reference),
             )
         case RepositoryDigestRecorded():
-            return replace(state, repository_digests=state.repository_digests | {event.reference})
+            new = {event.reference}
+            return replace(state, repository_digests=state.repository_digests | new, sources=state.sources | new)
         case ImageIndexed():
             member = Membership(
                 index=event.index, manifest=event.manifest, layers=event.layers, attestations=event.attestations
@@ -377,7 +398,8 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case RecordIndex():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
-            known = command.index.digest in state.indexes
+            member = state.indexes.get(command.index.digest)
+            known = member is not None and bool(member.attestations or not command.attestations)
             indexed = ImageIndexed(
                 index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
             )
@@ -408,8 +430,10 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
 def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:
     if state.status is ImageStatus.REMOVING:
         raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+    is_new_build = command.build and command.build not in dict(state.builds)
+    built = (ImageBuilt(at=command.at, build=command.build),) if is_new_build else ()
     if state.status is ImageStatus.READY:
-        return ()
+        return built
     return (
         ImageAdded(
             at=command.at,
@@ -422,6 +446,7 @@ def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:
             parent=command.parent,
             origin=command.origin,
         ),
+        *built,
     )
 
 

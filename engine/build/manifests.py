@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values import descriptor as types
 from engine.aggregates.values.descriptor import Descriptor, codec_of, descriptor_of
-from engine.aggregates.values.manifest import ATTESTATION, descriptor
+from engine.aggregates.values.manifest import ATTESTATION, ATTESTATION_OF, descriptor
 from engine.aggregates.values.reference import Reference
 from engine.build.dockerfile.platforms import spelled
 from engine.build.operations import Platform
@@ -121,7 +121,7 @@ class Layout:
             notes = self._output.annotated("manifest-descriptor", spelled(image.platform))
             entries.append(entry(manifest, annotations=notes, platform=platform_json(image.platform)))
             if blobs:
-                notes = {"vnd.docker.reference.digest": manifest.digest, ATTESTATION: "attestation-manifest"}
+                notes = {ATTESTATION_OF: manifest.digest, ATTESTATION: "attestation-manifest"}
                 attested.append(entry(blobs[0], annotations=notes, platform=_UNKNOWN))
         fields = present(manifests=entries + attested, annotations=self._output.annotated("index"))
         return self._document(types.OCI_INDEX if self._is_oci else types.DOCKER_MANIFEST_LIST, fields)

@@ -136,6 +136,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     builder: BuilderConfig = BuilderConfig()
     features: Mapping[str, bool] = {}
+    classic_store: bool = False
+    """Clients are offered only what dockerd's graph drivers can do: docs/design/images.md, "Kinds of store"."""
 
     default_runtime: str = "native"
     runtimes: Mapping[str, RuntimeConfig] = {}

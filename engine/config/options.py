@@ -256,7 +256,8 @@ OPTIONS: tuple[Option, ...] = (
         "feature",
         Kind.FEATURES,
         f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
-        "cdi=false turns CDI off at the next start; others have no effect (there is one image store)",
+        "from the next start on, cdi=false turns CDI off, and containerd-snapshotter=false offers clients only the "
+        "classic image store (docs/design/images.md); others have no effect",
         key="features",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "the nodes of a swarm talk over TCP, which finds the MTU"),
@@ -417,6 +418,7 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
     _complete_tls(fields)
     if fields.get("features", {}).get("cdi") is False:
         fields["cdi_spec_dirs"] = ()
+    fields["classic_store"] = fields.get("features", {}).get("containerd-snapshotter") is False
     try:
         fields["hosts"] = _hosts(fields.get("hosts", ()), TLS_PORT if fields.get("tls") else PLAIN_PORT)
     except ConfigError as error:

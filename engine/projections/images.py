@@ -132,6 +132,17 @@ class Images(States[ImageState]):
                 return index
         return NO_DIGEST
 
+    def repositories_of(self, state: ImageState) -> list[str]:
+        """Return the repositories that the image was pulled from or pushed to, alone or in an index, sorted."""
+        of_indexes = (
+            source
+            for index in state.indexes
+            for part in self.of_index(index)
+            for source in part.sources
+            if source.endswith(f"@{index}")
+        )
+        return sorted({source.partition("@")[0] for source in (*state.sources, *of_indexes)})
+
     def is_part(self, state: ImageState) -> bool:
         """Whether the image has no name of its own and belongs to an index that has one."""
         return not (state.references or state.repository_digests) and any(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Reason
 from engine.aggregates.image import (
+    BUILDS_KEPT,
     DECIDER,
     AddImage,
     ImageLayer,
@@ -135,3 +137,8 @@ def test_a_refusal_is_in_dockers_words(commands: tuple[Command, ...], reason: Re
 def test_the_time_of_the_newest_tag_is_kept() -> None:
     other = TagImage(image_id=ID, at=9, reference="docker.io/library/alpine:latest")
     assert Story(DECIDER, ID).when(ADD, NAME, other).then(ImageTagged(at=9, reference=other.reference)).tagged_at == 9
+
+
+def test_an_image_keeps_its_first_build_and_its_newest_ones() -> None:
+    state = after(*(replace(ADD, build=str(number // 2)) for number in range(200)))
+    assert [int(build) for build, _ in state.builds] == [0, *range(101 - BUILDS_KEPT, 100)]

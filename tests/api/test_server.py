@@ -499,7 +499,7 @@ async def test_info_tells_what_the_host_and_the_configuration_are() -> None:
         assert info["InitBinary"] == ""
         assert info["Plugins"]["Network"] == ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"]
         assert info["Plugins"]["Log"] == "awslogs fluentd gcplogs gelf journald json-file local splunk syslog".split()
-        assert info["DriverStatus"][0] == ["Backing Filesystem", LinuxHost().file_system("/var/lib/ishmael")]
+        assert info["DriverStatus"][1] == ["Backing Filesystem", LinuxHost().file_system("/var/lib/ishmael")]
         assert info["Swarm"]["LocalNodeState"] == "inactive"
         assert info["Runtimes"]["native"] == {"path": "native"}
         assert "name=seccomp,profile=builtin" in info["SecurityOptions"]

@@ -18,7 +18,7 @@ from tests.compat.test_buildx import build
 from tests.support.actions_cache import TOKEN, running_actions_cache
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.buildx import install_buildx
-from tests.support.engine import Engine
+from tests.support.engine import Engine, running_engine
 from tests.support.images import digest
 from tests.support.neighbour_host import standing_in
 from tests.support.registry import running_registry
@@ -131,10 +131,55 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
         assert f"blobs/{layer['digest'].replace(':', '/')}" in tar.getnames()
     engine.cli("rmi", name, f"{registry}/later:1")
     assert name in engine.out("load", "-i", str(tmp_path / "saved.tar"))
+    loaded = engine.json(f"/images/{name}/json?manifests=1")
+    assert "Identity" not in loaded and [one["Available"] for one in loaded["Manifests"]] == [True] * 4
+    engine.cli("push", name)
+    assert fetched(registry, "app/manifests/1") == index
     build(engine, folder, *both, "-o", str(tmp_path / "files"))
     assert (tmp_path / "files/linux_arm64/architecture").read_text() == "arm64\n"
     forget(engine, name)
     settled_without_leaks(engine, besides=TRASH)
+
+
+def test_an_image_names_its_builds_and_its_repositories(engine: Engine, tmp_path: Path, registry: str) -> None:
+    """IMG-27: for each platform, whatever its tags say. SYS-21: `--load` of an index depends on `DriverStatus`."""
+    folder, name = write(tmp_path / "context", {"Dockerfile": PLATFORMS}), f"{registry}/origin"
+    both = ("--platform", "linux/arm64,linux/amd64")
+    build(engine, folder, *both, "-t", name, "--load", "--metadata-file", f"{tmp_path}/metadata")
+    reference = json.loads((tmp_path / "metadata").read_text())["buildx.build.ref"].rpartition("/")[2]
+    identity = engine.json(f"/images/{name}/json")["Identity"]
+    assert (list(identity), [one["Ref"] for one in identity["Build"]]) == (["Build"], [reference])
+    assert "Identity" not in engine.json(f"/v1.52/images/{name}/json")
+    engine.cli("push", name)
+    forget(engine, name)
+    for platform in ("linux/amd64", "linux/arm64"):
+        engine.cli("pull", "--platform", platform, name)
+    engine.cli("tag", name, "renamed")
+    engine.cli("rmi", name)
+    (listed,) = engine.json('/images/json?manifests=1&identity=1&filters={"reference":["renamed"]}')
+    identities = [one["ImageData"]["Identity"] for one in listed["Manifests"] if one["Kind"] == "image"]
+    assert identities == [{"Pull": [{"Repository": name}]}] * 2
+    forget(engine, "renamed")
+
+
+def test_clients_of_a_classic_store_make_plain_images(tmp_path: Path) -> None:
+    """SYS-21."""
+    folder = write(tmp_path / "context", {"Dockerfile": PLATFORMS})
+    with (
+        running_engine("--feature=containerd-snapshotter=false") as classic,
+        standing_in(classic.name),
+        running_registry(tmp_path / "registry") as registry,
+    ):
+        install_buildx(classic)
+        assert "driver-type" not in dict(classic.json("/info")["DriverStatus"])
+        for option in ("--platform=linux/arm64,linux/amd64", f"--cache-to=type=local,dest={tmp_path}/cache"):
+            assert "not supported for the docker driver" in build(classic, folder, option, check=False)
+        name = f"{registry.address}/plain"
+        build(classic, folder, "-t", name, "--push")
+        image = classic.json(f"/images/{name}/json?manifests=1")
+        assert fetched(registry.address, "plain/manifests/latest")["config"]["digest"] == image["Id"]
+        assert not image.keys() & {"Descriptor", "Manifests", "Identity"}
+        assert classic.request("GET", f"/images/{name}/attestations")[0] == 501
 
 
 def test_a_scanner_writes_the_sbom(engine: Engine, tmp_path: Path) -> None:

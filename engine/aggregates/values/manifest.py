@@ -43,6 +43,7 @@ MANIFEST_BYTES_MAX = 4 << 20
 
 INT64_MAX = 2**63 - 1
 
+ATTESTATION_OF = "vnd.docker.reference.digest"
 ATTESTATION = "vnd.docker.reference.type"
 """An index entry with this annotation describes another entry (provenance, SBOM) and is never run."""
 

@@ -1,16 +1,20 @@
-"""The in-toto statements of an image (API 1.55). Only images that were built here have any: a pull leaves them out."""
+"""The in-toto statements of an image (API 1.55). Builds and loads bring them; a pull leaves them out."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from typing import TypeVar
 
 import msgspec
 
+from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import ImageState
 from engine.aggregates.values.ids import Digest
 from engine.api.context import ApiContext
 
 PREDICATE_TYPE = "in-toto.io/predicate-type"
+STATEMENT_BYTES_MAX = 80 << 20
+T = TypeVar("T")
 
 
 class _Layer(msgspec.Struct, frozen=True, rename="camel"):
@@ -24,17 +28,33 @@ class _Manifest(msgspec.Struct, frozen=True):
     layers: tuple[_Layer, ...]
 
 
-async def statements(context: ApiContext, state: ImageState, types: Collection[str], *, bodies: bool) -> list[object]:
-    """Return `AttestationStatement`s. types: the wanted predicate types, or none for all. Raises PortError."""
+async def statements(
+    context: ApiContext, state: ImageState, types: Collection[str], *, bodies: bool
+) -> Sequence[object]:
+    """Return `AttestationStatement`s. types: the wanted predicate types, or none for all. Raises PortError,
+    Rejected."""
     index, blobs = context.views.images.main_index(state), context.ports.blobs
     index = index or next(reversed([*state.indexes]), index)  # only one platform has the name
     if not index or not state.indexes[index].attestations:
         return []
-    manifest = msgspec.json.decode(await blobs.read(state.indexes[index].attestations[0].digest), type=_Manifest)
-    found: list[object] = []
+    manifest = _decoded(await blobs.read(state.indexes[index].attestations[0].digest), _Manifest)
+    found: list[dict[str, object]] = []
+    room = STATEMENT_BYTES_MAX
     for layer in manifest.layers:
         predicate = layer.annotations.get(PREDICATE_TYPE)
         if predicate and (not types or predicate in types):
-            body = {"Statement": msgspec.Raw(await blobs.read(Digest(layer.digest)))} if bodies else {}
-            found.append({"Descriptor": layer, "PredicateType": predicate, **body})
+            found.append({"Descriptor": layer, "PredicateType": predicate})
+            if bodies:
+                body = await blobs.read(Digest(layer.digest))
+                if (room := room - len(body)) < 0:
+                    raise Rejected(Reason.INVALID, "the statements are too large for one response: choose a type")
+                found[-1]["Statement"] = _decoded(body, msgspec.Raw)
     return found
+
+
+def _decoded(body: bytes, kind: type[T]) -> T:
+    """An archive may have brought any bytes."""
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"the image has an invalid attestation: {error}") from error

@@ -29,18 +29,36 @@ LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "ref
 
 
 async def summary_of(
-    context: ApiContext, state: ImageState, version: ApiVersion, shared: Counter[str] | None, *, manifests: bool
+    context: ApiContext,
+    state: ImageState,
+    version: ApiVersion,
+    shared: Counter[str] | None,
+    *,
+    manifests: bool,
+    identity: bool = False,
 ) -> dict[str, Any]:
     """Return an entry of the list. shared: how often each layer is used, if the sizes of shared layers are
     requested."""
     users = len(context.views.containers.using_image(state.image_id))
     facts = shapes.ListFacts(containers=users, shared=shared)
-    return shapes.summary(state, facts, version) | await target_of(context, state, version, manifests=manifests)
+    target = await target_of(context, state, version, manifests=manifests, identity=identity)
+    return shapes.summary(state, facts, version) | target
 
 
-async def target_of(context: ApiContext, state: ImageState, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
+async def target_of(
+    context: ApiContext, state: ImageState, version: ApiVersion, *, manifests: bool, identity: bool = False
+) -> dict[str, Any]:
     """Return `Descriptor` (since 1.48): what the image's name stands for, possibly an index; and `Manifests` if
-    requested."""
+    requested, each with its `Identity` if that is."""
+    if context.config.classic_store:
+        return {}
+
+    def part_of(image: ImageState) -> image_manifests.Part:
+        users = tuple(user.container_id for user in context.views.containers.using_image(image.image_id))
+        return image_manifests.Part(
+            state=image, containers=users, identity=identity_of(context, image) if identity else {}
+        )
+
     images = context.views.images
     index = images.main_index(state)
     shape: dict[str, Any] = {}
@@ -48,17 +66,17 @@ async def target_of(context: ApiContext, state: ImageState, version: ApiVersion,
     if target is not None and version >= (1, 48):
         shape["Descriptor"] = descriptor(target)
     if manifests and index:
-        parts = {part.indexes[index].manifest.digest: _part(context, part) for part in images.of_index(index)}
+        parts = {part.indexes[index].manifest.digest: part_of(part) for part in images.of_index(index)}
         entries = await context.images.entries_of(index)
-        shape["Manifests"] = [image_manifests.of_entry(entry, parts.get(entry["digest"])) for entry in entries]
+        shape["Manifests"] = [image_manifests.of_entry(entry, parts, index) for entry in entries]
     elif manifests:
-        shape["Manifests"] = [image_manifests.of_image(_part(context, state))] if state.manifest is not None else []
+        shape["Manifests"] = [image_manifests.of_image(part_of(state))] if state.manifest is not None else []
     return shape
 
 
-def _part(context: ApiContext, state: ImageState) -> image_manifests.Part:
-    users = context.views.containers.using_image(state.image_id)
-    return image_manifests.Part(state=state, containers=tuple(user.container_id for user in users))
+def identity_of(context: ApiContext, state: ImageState) -> dict[str, Any]:
+    """Return the field `Identity`, if the image has one."""
+    return {} if context.config.classic_store else shapes.identity(state, context.views.images.repositories_of(state))
 
 
 def filtered(context: ApiContext, filters: Filters, *, every: bool) -> list[ImageState]:

@@ -16,7 +16,7 @@ from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.operations.attestations import statements
 from engine.api.operations.image_platforms import decode_platform, find
-from engine.api.operations.list_images import filtered, summary_of, target_of
+from engine.api.operations.list_images import filtered, identity_of, summary_of, target_of
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
 from engine.api.operations.remove_image import ImageRemovals, Record
 from engine.api.params import Query, cause_of
@@ -38,9 +38,12 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
         found = filtered(context, query.filters(), every=query.flag("all"))
         shared = shapes.layer_uses(context.views.images) if version >= (1, 42) and query.flag("shared-size") else None
         manifests = version >= (1, 47) and query.flag("manifests")
-        if version >= (1, 54) and query.flag("identity") and not manifests:
+        identity = version >= (1, 54) and query.flag("identity")
+        if identity and not manifests:
             raise Rejected(Reason.INVALID, "conflicting options: identity requires manifests=1")
-        summaries = [await summary_of(context, state, version, shared, manifests=manifests) for state in found]
+        summaries = [
+            await summary_of(context, state, version, shared, manifests=manifests, identity=identity) for state in found
+        ]
         return json_response(summaries)
 
     @routes.get("/images/<path:name>/json")
@@ -53,6 +56,8 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
         state = find(context, name, decode_platform(asked) if asked else None)
         config = await context.images.config_of(state)
         shape = shapes.inspect(state, config, context.config, version)
+        if version >= (1, 53):
+            shape |= identity_of(context, state)
         return json_response(shape | await target_of(context, state, version, manifests=manifests))
 
     @routes.get("/images/<path:name>/attestations")
@@ -60,6 +65,8 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
         query = Query.of(request)
         if request.api_version < (1, 55):
             raise Rejected(Reason.INVALID, "attestations require API version 1.55 or later")
+        if context.config.classic_store:
+            raise Rejected(Reason.NOT_IMPLEMENTED, "attestations need the feature containerd-snapshotter")
         if len(asked := query.all("platform")) > 1:
             raise Rejected(Reason.INVALID, "only one platform value is supported")
         state = find(context, name, decode_platform(asked[0]) if asked else None)

@@ -12,28 +12,32 @@ import msgspec
 
 from engine.aggregates.image import ImageState
 from engine.aggregates.values.descriptor import MANIFESTS
-from engine.aggregates.values.manifest import ATTESTATION, descriptor
+from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.manifest import ATTESTATION, ATTESTATION_OF, descriptor
 
-ATTESTATION_OF = "vnd.docker.reference.digest"
 _DESCRIPTOR_KEYS = ("mediaType", "digest", "size", "urls", "annotations", "data", "platform", "artifactType")
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """A local image, and the containers that use it."""
+    """A local image, and the containers that use it. identity: that field, if it is wanted and known."""
 
     state: ImageState
     containers: tuple[str, ...] = ()
+    identity: Mapping[str, Any] = {}
 
 
-def of_entry(entry: Mapping[str, Any], part: Part | None) -> dict[str, Any]:
-    """Return one entry of an index. entry: as in the index. part: the image, if it exists locally."""
+def of_entry(entry: Mapping[str, Any], parts: Mapping[str, Part], index: Digest) -> dict[str, Any]:
+    """Return one entry of an index. entry: as in the index. parts: its local images, by their manifests."""
     shown = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
     annotations = entry.get("annotations") or {}
     if ATTESTATION in annotations:
-        shape = _summary(shown, "attestation", content=0, unpacked=0, available=False)
+        kept = (part.state.indexes[index].attestations for part in parts.values())
+        blobs = next((blobs for blobs in kept if blobs and blobs[0].digest == entry["digest"]), ())
+        content = sum(blob.size for blob in blobs)
+        shape = _summary(shown, "attestation", content=content, unpacked=0, available=bool(blobs))
         return shape | {"AttestationData": {"For": annotations.get(ATTESTATION_OF, "")}}
-    if part is not None:
-        return _image(shown, part)
+    if part := parts.get(entry["digest"]):
+        return _image(shown, msgspec.structs.replace(part, state=part.state.as_in(index)))
     if entry.get("mediaType") not in MANIFESTS:
         return _summary(shown, "unknown", content=0, unpacked=0, available=False)
     shape = _summary(shown, "image", content=0, unpacked=0, available=False)
@@ -56,7 +60,7 @@ def _image(shown: Mapping[str, Any], part: Part) -> dict[str, Any]:
     available = state.manifest is not None and state.manifest.digest == shown["digest"]
     shape = _summary(shown, "image", content=content, unpacked=state.size, available=available)
     data = {"Platform": platform, "Containers": list(part.containers), "Size": {"Unpacked": state.size}}
-    return shape | {"ImageData": data}
+    return shape | {"ImageData": {**data, **part.identity}}
 
 
 def _summary(shown: Mapping[str, Any], kind: str, *, content: int, unpacked: int, available: bool) -> dict[str, Any]:

@@ -101,6 +101,16 @@ def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, versio
     return shape
 
 
+def identity(state: ImageState, repositories: Iterable[str]) -> dict[str, Any]:
+    """Return the field `Identity`, or no field for an image of unknown origin (IMG-27)."""
+    origins = {
+        "Pull": [{"Repository": repository} for repository in repositories],
+        "Build": [{"Ref": build, "CreatedAt": rfc3339_nano(at)} for build, at in sorted(state.builds)],
+    }
+    known = {kind: entries for kind, entries in origins.items() if entries}
+    return {"Identity": known} if known else {}
+
+
 def graph_driver(state: ImageState, daemon: DaemonConfig) -> dict[str, Any]:
     """Return the paths of the layers as overlay2 reports them: the topmost as upper, the others as lowers. vfs reports
     none."""

@@ -194,11 +194,13 @@ def runtimes(config: DaemonConfig, features: Mapping[str, str]) -> dict[str, Any
 
 
 def driver_status(facts: InfoFacts) -> list[tuple[str, str]] | None:
-    """Return the lines that `docker info` prints below the storage driver."""
+    """Return the lines that `docker info` prints below the storage driver. Clients conclude from `driver-type` that a
+    load takes indexes and attestations (SYS-21)."""
+    kind = [] if facts.config.classic_store else [("driver-type", "io.containerd.snapshotter.v1")]
     if facts.config.storage_driver != "overlay2":
-        return None
+        return kind or None
     userxattr = str(facts.config.rootless).lower()
-    return [("Backing Filesystem", facts.file_system), ("Supports d_type", "true"), ("userxattr", userxattr)]
+    return [*kind, ("Backing Filesystem", facts.file_system), ("Supports d_type", "true"), ("userxattr", userxattr)]
 
 
 def security_options(facts: InfoFacts) -> list[str]:

@@ -225,13 +225,15 @@ class LoadedLayer(msgspec.Struct, frozen=True, kw_only=True):
 
 class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image of an archive, with all its blobs in the store. references: canonical, with tags. layers: lowest first.
-    index: the index that the references stand for, if the image came with one."""
+    index: the index that the references stand for, if the image came with one. attestations: their manifest in that
+    index, then its blobs."""
 
     config: Descriptor
     manifest: Descriptor
     layers: tuple[LoadedLayer, ...]
     references: tuple[str, ...] = ()
     index: Descriptor | None = None
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class ImportedLayer(msgspec.Struct, frozen=True, kw_only=True):

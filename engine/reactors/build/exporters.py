@@ -137,7 +137,8 @@ class Exporters:
             else:
                 layers.append(await self._stored(build, part, one, parent))
         now = self._context.clock.now_ns()
-        return add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build", manifest=None)
+        add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build", manifest=None)
+        return replace(add, build=build.reference)
 
     def cached_steps(
         self,

@@ -150,6 +150,8 @@ class Build:
         self, build_id: str, cause: Cause, settings: Settings, hold: Hold, progress: Progress | None = None
     ) -> None:
         self.build_id = build_id
+        self.reference = build_id
+        """Its name in the history of builds."""
         self.cause = cause
         self.settings = settings
         self.progress = progress or Progress()

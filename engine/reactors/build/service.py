@@ -151,9 +151,11 @@ class Builds:
         return SessionBuilds(self)
 
     def worker(self) -> m.Worker:
-        """Describe the engine to clients. Without the label `snapshotter`, buildx would refuse several platforms,
+        """Describe the engine to clients. Without the label `snapshotter`, buildx refuses several platforms,
         attestations, OCI archives and separate caches."""
-        labels = {"hostname": "ishmael", "snapshotter": "overlayfs"}
+        labels = {"hostname": "ishmael"}
+        if not self._context.config.classic_store:
+            labels["snapshotter"] = "overlayfs"
         if addresses := self.processes.host_gateway():
             labels["moby.host-gateway-ip"] = addresses[0]
         emulated = (WirePlatform(os="linux", architecture=name) for name in self._context.ports.host.emulated())
@@ -210,7 +212,7 @@ class Builds:
         )
         async with self.images.arrivals.held() as hold:
             build = Build(begin.build_id, cause, settings, hold, progress)
-            build.options = options
+            build.options, build.reference = options, begin.reference or begin.build_id
             await self._record(build, begin, is_recorded=is_recorded)
             async with self._running(build, client_id, is_recorded=is_recorded):
                 yield build

@@ -33,11 +33,13 @@ from engine.reactors.base import ReactorContext
 
 class Belonging(msgspec.Struct, frozen=True, kw_only=True):
     """The index from which an image was pulled or loaded; it is in the store. manifest: the image's; manifests: all in
-    the index."""
+    the index. layers, attestations: see `Membership`."""
 
     index: Descriptor
     manifest: Descriptor
     manifests: Mapping[Digest, Descriptor]
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class Additions:
@@ -115,7 +117,13 @@ class Additions:
         known."""
         if belonging is None:
             return
-        yield RecordIndex(image_id=image.image_id, index=belonging.index, manifest=belonging.manifest)
+        yield RecordIndex(
+            image_id=image.image_id,
+            index=belonging.index,
+            manifest=belonging.manifest,
+            layers=belonging.layers,
+            attestations=belonging.attestations,
+        )
         for other in self._context.views.images:
             manifest = belonging.manifests.get(other.manifest.digest) if other.manifest else None
             if manifest is not None and other.status is ImageStatus.READY and other.image_id != image.image_id:

@@ -39,13 +39,14 @@ Work = Callable[[Hold, Transfer], Awaitable[tuple[ImageID, ...]]]
 
 class Arrived(msgspec.Struct, frozen=True, kw_only=True):
     """An image whose blobs are all present. manifest: None if the archive has none. index: the index to which it
-    belongs."""
+    belongs. attestations: see `Membership`."""
 
     config: Descriptor
     layers: tuple[LoadedLayer, ...]
     names: tuple[Reference, ...]
     manifest: Descriptor | None = None
     index: Descriptor | None = None
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class Loads:
@@ -115,6 +116,7 @@ class Loads:
                 names=_names(image.references),
                 manifest=image.manifest,
                 index=image.index,
+                attestations=image.attestations,
             )
             for image in loaded
         ]
@@ -154,6 +156,8 @@ class Loads:
             index=image.index,
             manifest=image.manifest,
             manifests={entry.descriptor.digest: entry.descriptor for entry in parsed.entries},
+            layers=tuple(layer.blob for layer in image.layers),
+            attestations=image.attestations,
         )
 
     async def _unpacked(self, image: Arrived, hold: Hold, transfer: Transfer, emit: Emit, *, origin: str) -> AddImage:

@@ -17,6 +17,7 @@ from engine.aggregates.values.descriptor import DOCKER_CONFIG, INDEXES, Descript
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.aggregates.values.manifest import (
     ATTESTATION,
+    ATTESTATION_OF,
     ImageIndex,
     IndexEntry,
     Manifest,
@@ -29,6 +30,7 @@ from engine.aggregates.values.reference import parse as parse_reference
 
 _JSON_BYTES_MAX = 8 << 20
 _LINKS_MAX = 16
+_ATTESTATIONS_MAX = 128
 _NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
 _LAYER_KINDS = {"1f8b": ".gzip", "28b52ffd": ".zstd"}
@@ -41,7 +43,7 @@ class FoundLayer(msgspec.Struct, frozen=True, kw_only=True):
 
 class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
     """manifest_body: b"" if the archive has none. references: canonical names with tags. index: the index that they
-    stand for, if the image is part of one."""
+    stand for, if the image is part of one. attestations: their manifest in that index, then its blobs."""
 
     config: Descriptor
     layers: tuple[FoundLayer, ...]
@@ -49,6 +51,7 @@ class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
     manifest_media_type: str = ""
     references: tuple[str, ...] = ()
     index: Descriptor | None = None
+    attestations: tuple[Descriptor, ...] = ()
 
 
 class Archive:
@@ -68,6 +71,10 @@ class Archive:
             base = "" if member["hard"] else posixpath.dirname(name)
             name = posixpath.normpath(posixpath.join(base, member["link"])).lstrip("/")
         return None
+
+    def blob(self, digest: str) -> dict[str, Any] | None:
+        """Return the file with this content, or None. A name in `blobs/` proves nothing."""
+        return self._by_digest.get(digest)
 
     def has(self, digest: str) -> bool:
         return digest in self._by_digest
@@ -118,15 +125,35 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         for chosen in _images_of(archive, entry, platforms):
             found.setdefault(chosen.digest, (chosen, inner))
             names.setdefault(chosen.digest, []).extend(_names(entry))
+    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in found.values()} if inner}
     return tuple(
-        _image_by_manifest(archive, descriptor, tuple(dict.fromkeys(names[digest])), inner)
+        msgspec.structs.replace(
+            _image_by_manifest(archive, descriptor, tuple(dict.fromkeys(names[digest])), inner),
+            attestations=attested[inner].get(digest, ()) if inner else (),
+        )
         for digest, (descriptor, inner) in found.items()
     )
 
 
+def _attestations(archive: Archive, index: Descriptor) -> dict[str, tuple[Descriptor, ...]]:
+    """Return the complete attestations of an index, by the digest of the manifest that they describe."""
+    inner, found = _parsed(archive, index), {}
+    for entry in inner.entries if isinstance(inner, ImageIndex) else ():
+        if ATTESTATION in entry.annotations and (blobs := _blobs_of(archive, entry)):
+            if len(blobs) > _ATTESTATIONS_MAX:
+                raise _invalid(f"{entry.descriptor.digest} has too many attestations")
+            found[entry.annotations.get(ATTESTATION_OF, "")] = (entry.descriptor, *blobs)
+    return found
+
+
+def _parsed(archive: Archive, descriptor: Descriptor) -> Manifest | ImageIndex | None:
+    member = archive.blob(descriptor.digest)
+    return None if member is None else parse_manifest(archive.read(member), descriptor.media_type)
+
+
 def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform]) -> list[Descriptor]:
     """Return the manifests of an index entry: the entry itself, or those of an inner index that exist and match."""
-    member = archive.member(f"blobs/sha256/{entry.descriptor.digest[7:]}")
+    member = archive.blob(entry.descriptor.digest)
     if member is None:
         raise _invalid(f"content {entry.descriptor.digest} is not in the archive")
     if entry.descriptor.media_type not in INDEXES:
@@ -134,7 +161,7 @@ def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform
     inner = parse_manifest(archive.read(member), entry.descriptor.media_type)
     if not isinstance(inner, ImageIndex):
         raise _invalid(f"{entry.descriptor.digest} is no image index")
-    there = tuple(one for one in inner.entries if ATTESTATION not in one.annotations and _is_whole(archive, one))
+    there = tuple(one for one in inner.entries if ATTESTATION not in one.annotations and _blobs_of(archive, one))
     if platforms:
         some = msgspec.structs.replace(inner, entries=there)
         return [choose(some, platform).descriptor for platform in platforms]
@@ -143,21 +170,17 @@ def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform
     return [one.descriptor for one in there]
 
 
-def _is_whole(archive: Archive, entry: IndexEntry) -> bool:
-    """Whether the archive has an image completely. An index can be saved with only some of its images."""
-    member = archive.member(f"blobs/sha256/{entry.descriptor.digest[7:]}")
-    if member is None:
-        return False
-    manifest = parse_manifest(archive.read(member), entry.descriptor.media_type)
-    return isinstance(manifest, Manifest) and all(
-        archive.has(blob.digest) for blob in (manifest.config, *manifest.layers)
-    )
+def _blobs_of(archive: Archive, entry: IndexEntry) -> tuple[Descriptor, ...]:
+    """Return the blobs of a manifest, or none if one is missing. An index can be saved with only some of its images."""
+    manifest = _parsed(archive, entry.descriptor)
+    blobs = (manifest.config, *manifest.layers) if isinstance(manifest, Manifest) else ()
+    return blobs if all(archive.has(blob.digest) for blob in blobs) else ()
 
 
 def _image_by_manifest(
     archive: Archive, descriptor: Descriptor, references: tuple[str, ...], index: Descriptor | None
 ) -> FoundImage:
-    member = archive.member(f"blobs/sha256/{descriptor.digest[7:]}")
+    member = archive.blob(descriptor.digest)
     body = archive.read(member) if member is not None else b""
     manifest = parse_manifest(body, descriptor.media_type)
     if not isinstance(manifest, Manifest):

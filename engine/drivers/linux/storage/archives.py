@@ -156,7 +156,7 @@ class LinuxImageArchives:
         body = image.manifest_body or render_manifest(image.config, [layer.blob for layer in image.layers])
         members = [image.config.digest, *(layer.blob.digest for layer in image.layers)]
         if image.index is not None:
-            members.append(image.index.digest)
+            members += [blob.digest for blob in (image.index, *image.attestations)]
         manifest = descriptor_of(body, image.manifest_media_type if image.manifest_body else DOCKER_MANIFEST)
         await claim([*members, manifest.digest])
         for digest in members:
@@ -168,6 +168,7 @@ class LinuxImageArchives:
             layers=tuple(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob) for layer in image.layers),
             references=image.references,
             index=image.index,
+            attestations=image.attestations,
         )
 
     async def _adopt(self, path: str, digest: Digest) -> None:
