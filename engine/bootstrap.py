@@ -65,6 +65,7 @@ from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import HostFacts
 from engine.drivers.ports.runtime import Checkpoints
+from engine.drivers.ports.storage import ContainerFolders
 from engine.drivers.registry.lazy import LateRegistry
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
@@ -281,6 +282,7 @@ def _drivers(
         await storage.layers.repair()
         run_forever(nursery, "storage sweeper", storage.sweep)
 
+    folders = LinuxContainerFolders(storage.places, id_map.root if id_map is not None else (0, 0))
     return Drivers(
         host=host,
         runtime=runtime,
@@ -294,7 +296,7 @@ def _drivers(
         rootfs=storage.rootfs,
         build_trees=storage.build_trees,
         files=storage.files,
-        folders=LinuxContainerFolders(storage.places, id_map.root if id_map is not None else (0, 0)),
+        folders=folders,
         volumes=volumes,
         host_paths=LinuxHostPaths(),
         networks=networking.networks,
@@ -310,7 +312,7 @@ def _drivers(
         repositories=LinuxRepositories(),
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
-        checkpoints=_checkpoints(runtime) if config.experimental else None,
+        checkpoints=_checkpoints(runtime, folders, config) if config.experimental else None,
         begin=begin,
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
@@ -318,10 +320,10 @@ def _drivers(
     )
 
 
-def _checkpoints(runtime: LinuxRuntime) -> Checkpoints:
+def _checkpoints(runtime: LinuxRuntime, folders: ContainerFolders, config: DaemonConfig) -> Checkpoints:
     from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
 
-    return LinuxCheckpoints(runtime)
+    return LinuxCheckpoints(runtime, folders, config.checkpoint_timeout_s)
 
 
 def _swarm_drivers(

@@ -107,6 +107,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     min_api_version: str = "1.24"
     live_restore: bool = True
     shutdown_timeout_s: int = 15
+    checkpoint_timeout_s: int = 600
     labels: tuple[str, ...] = ()
     swarm_default_advertise_addr: str = ""
     node_generic_resources: tuple[str, ...] = ()
@@ -205,6 +206,8 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     for name, least in (("history_events", 1), ("history_low_days", 0), ("history_bytes_max", 0)):
         if getattr(config, name) < least:
             raise ConfigError(f"invalid {name.replace('_', ' ')}: {getattr(config, name)}")
+    if not 0 < config.checkpoint_timeout_s <= 86_400:
+        raise ConfigError(f"invalid checkpoint timeout: {config.checkpoint_timeout_s}")
     if config.storage_driver not in STORAGE_DRIVERS:
         raise ConfigError(f"storage-driver {config.storage_driver}: not implemented; there are overlay2 and vfs")
     if config.default_runtime not in (*BUILT_IN_RUNTIMES, *config.runtimes):

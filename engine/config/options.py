@@ -252,6 +252,7 @@ OPTIONS: tuple[Option, ...] = (
     _accept("containerd-plugins-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("deprecated-key-path", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
     _have("experimental", Kind.BOOLEAN, "allow checkpoints of containers"),
+    _have("checkpoint-timeout", Kind.NUMBER, "seconds until a checkpoint is given up", field="checkpoint_timeout_s"),
     _have(
         "feature",
         Kind.FEATURES,

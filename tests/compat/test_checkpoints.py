@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -43,6 +44,8 @@ def test_processes_continue_where_they_were_saved(own: Engine) -> None:
     name = own.out("run", "-d", "--runtime=runc", "-p", "8080:80", "-v", "data:/data", "busybox", "sh", "-c", count)
     own.wait_for(lambda: own.out("logs", name))
     own.cli("checkpoint", "create", "--leave-running", name, "passing")
+    own.cli("checkpoint", "create", "--leave-running", f"--checkpoint-dir={own.root}/copies", name, "copied")
+    assert (own.root / "copies/copied/inventory.img").exists()
     for checkpoint in ("first", "second"):
         own.cli("checkpoint", "create", name, checkpoint)
         before = own.out("logs", name)
@@ -78,6 +81,45 @@ def test_a_checkpoint_has_an_outcome_also_if_the_engine_dies(own: Engine, outcom
         own.cli("checkpoint", "rm", name, "one")
     assert own.json(f"/containers/{name}/json")["State"]["Running"] == (outcome == "bad")
     assert (own.json(route), list(folder.iterdir())) == ([], [])
+
+
+@pytest.mark.parametrize("attack", ["none", "folder", "draft", "name"])
+def test_others_cannot_redirect_a_checkpoint(own: Engine, tmp_path: Path, attack: str) -> None:
+    """CTR-45: they put a link into the way while the dump runs, or another folder in its place before its removal."""
+    name = own.out("run", "-d", "--runtime=slow", "busybox", "sleep", "1000")
+    folder, shared, precious = own.data_root / "containers" / name / "checkpoints", tmp_path / "shared", tmp_path / "p"
+    precious.mkdir(0o700)
+    (precious / "file").touch()
+    which = f"--checkpoint-dir={shared}", name, "one"
+    with ThreadPoolExecutor() as pool:
+        asked = pool.submit(own.cli, "checkpoint", "create", *which, check=False)
+        own.wait_for((folder / f".{name}").exists)
+        if attack == "folder":
+            shared.rmdir()
+        if attack != "none":
+            {"folder": shared, "draft": shared / f".{name}", "name": shared / "one"}[attack].symlink_to(precious)
+        (folder / f".{name}/outcome").write_text("good")
+    assert os.listdir(precious) == ["file"]
+    if attack != "none":
+        assert f"{folder}/one-1 instead" in asked.result().stderr
+        assert (folder / "one-1/outcome").exists()
+        return
+    assert ((shared / "one/outcome").read_text(), os.listdir(folder)) == ("good", [])
+    made = (shared / "one").rename(tmp_path / "made")
+    precious.rename(shared / "one")
+    assert "not a folder that the engine has made" in own.cli("checkpoint", "rm", *which, check=False).stderr
+    (shared / "one").rename(precious)
+    made.rename(shared / "one")
+    own.cli("checkpoint", "rm", *which)
+    assert (os.listdir(shared), os.listdir(precious)) == ([], ["file"])
+
+
+def test_a_dump_that_hangs_is_ended(own: Engine) -> None:
+    with running_engine(*own.flags, "--checkpoint-timeout=1") as hasty:
+        name = hasty.out("run", "-d", "--runtime=slow", "busybox", "sleep", "1000")
+        assert "ended after 1 s" in hasty.cli("checkpoint", "create", name, "one", check=False).stderr
+        assert os.listdir(hasty.data_root / "containers" / name / "checkpoints") == []
+        hasty.cli("exec", name, "true")
 
 
 def test_what_cannot_be_saved_or_restored_is_refused(own: Engine, tmp_path: Path) -> None:

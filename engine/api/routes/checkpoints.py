@@ -46,7 +46,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         body = await decode_body(request, CreateBody)
         checkpoint, state = checked(body.checkpoint_id, body.checkpoint_dir), context.views.containers.find(name)
         _check_runtime(context, state)
-        if await port.exists(checkpoint.path(context.ports.folders.path(state.container_id))):
+        if await port.exists(state.container_id, checkpoint):
             raise exists_already(state, checkpoint.name)
         command = c.CheckpointContainer(container_id=state.container_id, checkpoint=checkpoint, exits=body.exit)
         await context.application.execute(command, cause=cause_of(request))
@@ -61,11 +61,12 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def remove(name: str, called: str) -> Response:
         port, request = _port(context), current_request()
         checkpoint, state = checked(called, Query.of(request).text("dir")), context.views.containers.find(name)
-        path = checkpoint.path(context.ports.folders.path(state.container_id))
         # Outside the container's folder, the engine deletes only what it has made.
-        if checkpoint not in state.checkpoints and (checkpoint.directory or not await port.exists(path)):
+        if checkpoint not in state.checkpoints and (
+            checkpoint.directory or not await port.exists(state.container_id, checkpoint)
+        ):
             raise _missing(state, called)
-        await port.remove(path)
+        await port.remove(state.container_id, checkpoint)
         report = c.ReportCheckpointRemoved(container_id=state.container_id, checkpoint=checkpoint)
         await context.application.execute(report, cause=cause_of(request))
         return empty(204)
@@ -84,7 +85,7 @@ async def checkpoint_to_restore(context: ApiContext, name: str, query: Query) ->
         return ""
     checkpoint, state = checked(query.text("checkpoint")), context.views.containers.find(name)
     _check_runtime(context, state)
-    if not await _port(context).exists(checkpoint.path(context.ports.folders.path(state.container_id))):
+    if not await _port(context).exists(state.container_id, checkpoint):
         raise _missing(state, checkpoint.name)
     return checkpoint.name
 

@@ -11,6 +11,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from engine.aggregates.values.checkpoint import Checkpoint
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.log_subject import LogSubject
 
 
@@ -179,17 +181,18 @@ class Runtime(Protocol):
 
 
 class Checkpoints(Protocol):
-    """Saves the processes of containers that an OCI runtime runs. path: the folder of one checkpoint."""
+    """Saves the processes of containers that an OCI runtime runs. All methods have a deadline, and raise PortError."""
 
-    async def exists(self, path: str) -> bool: ...
+    async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool: ...
 
-    async def save(self, container_id: str, run: int, path: str, *, exits: bool) -> None:
+    async def save(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
         """The folder appears complete and on disk, or not at all. The work continues without the engine; a repeated
-        call waits for it, or finds the folder. Raises PortError, and the container runs on."""
+        call waits for it, or finds the folder. After an error the container runs on, or the error says where its
+        processes are saved."""
         ...
 
-    async def remove(self, path: str) -> None:
-        """Idempotent. Raises PortError."""
+    async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
+        """Idempotent."""
         ...
 
 

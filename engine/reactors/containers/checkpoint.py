@@ -10,12 +10,11 @@ from engine.reactors.containers import plan as effects
 
 async def save(context: ReactorContext, effect: effects.Save, correlation: str) -> None:
     of, problem = effect.container_id, ""
-    path = effect.checkpoint.path(context.ports.folders.path(of))
     try:
         if context.ports.checkpoints is None:
             problem = "the engine has left experimental mode"
         else:
-            await context.ports.checkpoints.save(of, effect.run, path, exits=effect.exits)
+            await context.ports.checkpoints.save(of, effect.run, effect.checkpoint, exits=effect.exits)
     except PortError as error:
         problem = error.message
     report = c.ReportCheckpointed(container_id=of, checkpoint=effect.checkpoint, error=problem)

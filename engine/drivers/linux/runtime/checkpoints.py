@@ -1,33 +1,134 @@
-"""The port Checkpoints. The supervisor runs the OCI runtime, which runs CRIU (supervisor/foreign_runs.py)."""
+"""The port Checkpoints. The supervisor runs the OCI runtime, which runs CRIU (supervisor/foreign_runs.py).
+
+CRIU writes by path and as root, so it only ever writes below the data root. checkpoint_copies.py does the rest.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
+import signal
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
 
 import trio
 
+from engine.aggregates.values.checkpoint import Checkpoint
+from engine.aggregates.values.ids import ContainerID
+from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.ports.storage import ContainerFolders
 from engine.errors import PortError
+
+T = TypeVar("T")
+_THREADS = 4
+_ACCESS_S_MIN = 60
 
 
 class LinuxCheckpoints:
-    def __init__(self, runtime: LinuxRuntime) -> None:
-        self._runtime = runtime
+    """timeout_s: for a dump, and for each access to a folder."""
 
-    async def exists(self, path: str) -> bool:
-        return await trio.to_thread.run_sync(os.path.lexists, path)
+    def __init__(self, runtime: LinuxRuntime, folders: ContainerFolders, timeout_s: int) -> None:
+        self._runtime, self._folders, self._timeout_s = runtime, folders, timeout_s
+        self._limiter = trio.CapacityLimiter(_THREADS)
+        """A file system that hangs keeps its threads, so they are not those of the rest of the engine."""
 
-    async def save(self, container_id: str, run: int, path: str, *, exits: bool) -> None:
-        draft = f"{os.path.dirname(path)}/.{container_id}"
+    async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool:
+        return await self._in_thread(partial(os.path.lexists, checkpoint.path(self._folders.path(container_id))))
+
+    async def save(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
+        if not checkpoint.directory:
+            await self._dump(container_id, run, checkpoint, exits=exits)
+            return
+        copy, staged = CheckpointCopy(container_id, checkpoint), Checkpoint(name=f".{run}-{checkpoint.name}")
+        source = Path(staged.path(self._folders.path(container_id)))
         try:
-            await self._runtime.checkpoint(container_id, run, draft, path, exits=exits)
-        except PortError:
-            await self.remove(draft)
-            raise
+            if not await self._in_thread(copy.prepare):
+                await self._dump(container_id, run, staged, exits=exits)
+                await self._in_thread(partial(copy.write, source))
+        except PortError as error:
+            if not await self.exists(container_id, staged):
+                raise
+            # The processes may have ended, and this is all that is left of them.
+            kept = await self._in_thread(partial(_keep, source, checkpoint.name))
+            raise PortError("checkpoint", f"{error.message}; the checkpoint is in {kept} instead") from error
+        await self.remove(container_id, staged)
 
-    async def remove(self, path: str) -> None:
-        with as_port_error("remove a checkpoint"), contextlib.suppress(FileNotFoundError):
-            await trio.to_thread.run_sync(shutil.rmtree, path)
+    async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
+        if checkpoint.directory:
+            await self._in_thread(CheckpointCopy(container_id, checkpoint).remove)
+        elif await self.exists(container_id, checkpoint):
+            await self._in_thread(partial(shutil.rmtree, checkpoint.path(self._folders.path(container_id))))
+
+    async def _dump(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
+        folder, draft = self._folders.path(container_id), Checkpoint(name=f".{container_id}")
+        killed = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                self._kill_when_late, container_id, draft.path(folder), killed, name="deadline of a dump"
+            )
+            try:
+                await self._runtime.checkpoint(
+                    container_id, run, draft.path(folder), checkpoint.path(folder), exits=exits
+                )
+            except PortError as error:
+                failure = error
+            else:
+                return
+            finally:
+                nursery.cancel_scope.cancel()
+        if killed.is_set():
+            words = f"the dump was ended after {self._timeout_s} s (--checkpoint-timeout)"
+            failure = PortError("checkpoint", f"{words}; the container may need a restart")
+            with contextlib.suppress(PortError):
+                await self._runtime.thaw(container_id)  # CRIU freezes the cgroup
+        await self.remove(container_id, draft)
+        raise failure
+
+    async def _kill_when_late(self, container_id: str, draft: str, killed: trio.Event) -> None:
+        while True:
+            await trio.sleep(self._timeout_s)
+            for pid in await trio.to_thread.run_sync(_runtimes, container_id, draft):
+                killed.set()
+                _kill_tree(pid)
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        with trio.move_on_after(max(self._timeout_s, _ACCESS_S_MIN)), as_port_error("checkpoint"):
+            return await trio.to_thread.run_sync(work, limiter=self._limiter, abandon_on_cancel=True)
+        raise PortError("checkpoint", "the folder of the checkpoint is too slow (--checkpoint-timeout)")
+
+
+def _keep(staged: Path, name: str) -> Path:
+    """Make a checkpoint one of the container's own, under a name that is free."""
+    places = (staged.with_name(f"{name}-{number}") for number in itertools.count(1))
+    return staged.rename(next(place for place in places if not place.exists()))
+
+
+def _runtimes(container_id: str, draft: str) -> list[int]:
+    """Return the processes of the OCI runtime that write to a folder. The supervisor's shell around them is not among
+    them: it must be able to flush and rename a complete dump."""
+    found = []
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/{pid}/cwd").endswith(f"/bundles/{container_id}"):
+                words = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
+                if f"\0--image-path\0{draft}\0" in words and not words.startswith("/bin/sh\0-c\0"):
+                    found.append(int(pid))
+    return found
+
+
+def _kill_tree(pid: int) -> None:
+    children = []
+    with contextlib.suppress(OSError):
+        os.kill(pid, signal.SIGSTOP)  # so that it neither forks nor reaps
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            children += Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
+    for child in children:
+        _kill_tree(int(child))
+    with contextlib.suppress(OSError):
+        os.kill(pid, signal.SIGKILL)
