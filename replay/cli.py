@@ -166,7 +166,7 @@ def _stats(question: Question) -> int:
 def parser() -> argparse.ArgumentParser:
     root = argparse.ArgumentParser(
         prog="replay",
-        description="Ask the engine's log what happened, what was, and why. Reads only; the engine need not run.",
+        description="Ask the engine's log what happened, what was, and why. It is only read; the engine need not run.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         parents=[_common("early_log")],

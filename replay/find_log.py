@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 from engine.config import rootless
@@ -18,6 +19,14 @@ BESIDE_DOCKER = "unix:///run/ishmael.sock"
 PATIENT_S = 30.0
 LENGTH_MAX = 16 << 20
 LOG = "events.db"
+
+
+class RefusedError(http.client.HTTPException):
+    """A request has failed with an HTTP status."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
 
 
 def find_log() -> Path:
@@ -38,15 +47,20 @@ def socket_of(log: Path) -> str:
     return ""
 
 
-def ask(path: str, target: str, timeout_s: float) -> bytes:
-    """GET something from the engine at a socket. Raises OSError or HTTPException, also for a status of failure."""
+def ask(path: str, target: str, timeout_s: float, method: str = "GET", *, client: str = "") -> bytes:
+    """Send a request to the engine at a socket. client: the address for which it is made. Raises RefusedError with the
+    engine's words, OSError or HTTPException."""
     connection = _UnixConnection(path, timeout_s)
     try:
-        connection.request("GET", target)
+        connection.request(method, target, headers={"X-Forwarded-For": client} if client else {})
         response = connection.getresponse()
-        if response.status != 200:
-            raise http.client.HTTPException(f"the engine answered {response.status}")
-        return response.read(LENGTH_MAX)
+        body = response.read(LENGTH_MAX)
+        if response.status < 400:
+            return body
+        message = f"the engine answered {response.status}"
+        with suppress(ValueError, LookupError, TypeError):
+            message = json.loads(body)["message"]
+        raise RefusedError(response.status, message)
     finally:
         connection.close()
 

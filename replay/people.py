@@ -6,7 +6,7 @@ import re
 
 PEER = re.compile(
     r"uid=(?P<uid>\d+)(?: gid=\d+)?(?: pid=(?P<pid>\d+))?(?: user=(?P<user>\S+))?"
-    r"(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?: exe=(?P<exe>.+))?",
+    r"(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?: exe=(?P<exe>.+?))?(?: for=(?P<client>\S+))?",
     re.DOTALL,
 )
 _BEGINNING = re.compile(r"(?:^|\. )(?:u(?=ser \d)|a(?= client at )|t(?=he engine ))")
@@ -30,6 +30,8 @@ def person(actor: str) -> str:
     how = [f"as {account}"] if peer["login"] else []
     if program not in ("", USUAL_CLIENT):
         how.append(f"with {program}")
+    if peer["client"]:
+        how.append(f"for a client at {peer['client']}")
     who = peer["login"] or account
     return f"{who} ({', '.join(how)})" if how else who
 

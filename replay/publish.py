@@ -6,8 +6,8 @@ import argparse
 import contextlib
 import json
 import platform
-import secrets
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from datetime import datetime
@@ -40,6 +40,10 @@ def add(verbs: Verbs) -> None:
     serve.add_argument("--host", default=HOST, help=f"address to listen on ({HOST}); the printed URL is the password")
     serve.add_argument("--port", type=int, default=PORT, help=f"port to listen on ({PORT}); 0 chooses one")
     serve.add_argument("--browse", action="store_true", help="open a browser")
+    about = "let the page start, stop, restart, pause and remove containers; needs TLS beyond loopback"
+    serve.add_argument("--control", action="store_true", help=about)
+    serve.add_argument("--tlscert", metavar="FILE", help="serve HTTPS with this certificate")
+    serve.add_argument("--tlskey", metavar="FILE", help="its key, unless the certificate's file has it")
     for verb in (report, serve):
         verb.add_argument(
             "--events",
@@ -95,28 +99,44 @@ def _report(question: Question) -> int:
 
 
 def _serve(question: Question) -> int:
-    import webbrowser  # here, because it loads a web server that other commands do not need
+    import ssl  # here, because other commands need no web server
 
     from replay.report.present import Present
-    from replay.report.serve import LivePage, server
+    from replay.report.serve import LivePage, PageServer
 
-    arguments = question.arguments
+    arguments, tls = question.arguments, None
+    if arguments.tlscert or arguments.tlskey:
+        tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        try:
+            tls.load_cert_chain(arguments.tlscert or "", arguments.tlskey)
+        except OSError as error:
+            raise OSError(f"--tlscert and --tlskey name no certificate with its key: {error}") from error
     socket = socket_of(question.reader.path)
-    present = Present(socket) if socket else None
-    if present is not None:
-        present.look()
-        threading.Thread(target=present.keep, daemon=True).start()
-    # Every user of the host can connect, and the output of containers is not theirs to read.
-    secret = secrets.token_urlsafe(16) if present or arguments.host not in (HOST, "localhost") else ""
+    present = Present(socket, controls=arguments.control) if socket else None
     live = LivePage(question.sources, arguments.events)
-    with server(live, arguments.host, arguments.port, present, secret) as listening:
-        address = f"http://{arguments.host}:{listening.server_address[1]}/{secret}{'/' * bool(secret)}"
-        sys.stdout.write(f"{address}\n")
-        sys.stdout.flush()
-        if arguments.browse:
-            webbrowser.open(address)
-        listening.serve_forever()
+    with PageServer((arguments.host, arguments.port), live, present, tls) as server:
+        if arguments.control and not (server.is_local or tls):
+            raise PermissionError("--control beyond loopback needs --tlscert, or the password travels in the clear")
+        if present is not None:
+            present.look()
+            threading.Thread(target=present.keep, daemon=True).start()
+        elif arguments.control:
+            raise ConnectionError("--control needs the engine of this log; set DOCKER_HOST to its unix socket")
+        print(server.url, flush=True)
+        with _browsing(server.url) if arguments.browse else contextlib.nullcontext():
+            server.serve_forever()
     return 0
+
+
+@contextlib.contextmanager
+def _browsing(url: str) -> Iterator[None]:
+    """Lead the browser through a private file, because every user of the host can read its command line."""
+    import webbrowser
+
+    with tempfile.NamedTemporaryFile("w", prefix="replay-", suffix=".html") as file:
+        print(f'<meta http-equiv="refresh" content="0; url={url}">', file=file, flush=True)
+        threading.Thread(target=webbrowser.open, args=(Path(file.name).as_uri(),), daemon=True).start()
+        yield
 
 
 @contextlib.contextmanager

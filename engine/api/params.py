@@ -83,7 +83,7 @@ def cause_of(request: EngineRequest) -> Cause:
     """Return who made this request, for its events."""
     peer = cast("Peer | None", request.state.get("peer"))
     return Cause(
-        actor=peer.actor if peer else "api",
+        actor=peer.actor_for(request.headers.get("X-Forwarded-For", "")) if peer else "api",
         correlation=cast(str, request.state["correlation"]),
         causation=f"{request.method} {request.path}",
     )

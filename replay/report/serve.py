@@ -1,21 +1,27 @@
 """Serves the report for `replay serve`, and updates it as the log grows.
 
-`/` is the page, and `/data?after=POSITION` has the later events. The log is opened for each request, because the engine
-may be restarted.
+Every path begins with a password. It is no cookie, because a browser would send that to every port of the host, and
+with the requests of other sites. Below it, `/` is the page, and `/data?after=POSITION` has the later events. The log is
+opened for each request, because the engine may be restarted.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hmac
+import ipaddress
+import secrets
+import ssl
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import parse_qs, urlsplit
+from importlib.resources import files
+from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 
 from engine.eventlog.codec import LogError
+from replay.find_log import RefusedError
 from replay.logs import Source, full_codec
 from replay.reader import LogReader
 from replay.report.gallery import Gallery
@@ -24,6 +30,14 @@ from replay.report.page import data, page
 from replay.report.present import UNANSWERED, Present
 
 CLIENT_S = 30.0
+HTML, JSON, TEXT = "text/html; charset=utf-8", "application/json", "text/plain; charset=utf-8"
+_HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "frame-ancestors 'none'",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
 
 
 class LivePage:
@@ -52,51 +66,73 @@ class LivePage:
             return self._gallery.picture(after=after, events_max=events_max)
 
 
-def server(
-    live: LivePage, host: str, port: int, present: Present | None = None, secret: str = ""
-) -> ThreadingHTTPServer:
-    """Return a server that is bound but not yet serving. secret: the first part of every path. Without one, the server
-    refuses other host names, which a page from elsewhere could make a browser send."""
-    prefix = f"/{secret}" if secret else ""
+class PageServer(ThreadingHTTPServer):
+    """Bound, but not yet serving. present: None without an engine. Raises OSError."""
 
-    class Handler(BaseHTTPRequestHandler):
-        timeout = CLIENT_S
+    def __init__(
+        self, address: tuple[str, int], live: LivePage, present: Present | None, tls: ssl.SSLContext | None
+    ) -> None:
+        super().__init__(address, _Handler)
+        self.live, self.present = live, present
+        self.password = secrets.token_urlsafe(16)
+        self.scheme = "https" if tls else "http"
+        self.url = f"{self.scheme}://{address[0]}:{self.server_port}/{self.password}/"
+        self.is_local = ipaddress.ip_address(self.socket.getsockname()[0]).is_loopback
+        self.local_names = {"localhost", "127.0.0.1", address[0].lower()}
+        if tls:  # the handshake takes place in the client's thread
+            self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
 
-        def do_GET(self) -> None:
-            target = urlsplit(self.path)
-            name = self.headers.get("Host", "").rsplit(":", 1)[0]
-            knows = hmac.compare_digest(target.path[: len(prefix)].encode(), prefix.encode())
-            if not (knows if secret else name in ("localhost", "127.0.0.1")):
-                self.send_error(403)
-                return
-            after = parse_qs(target.query).get("after", ["0"])[0]
-            try:
-                match target.path.removeprefix(prefix):
-                    case "/":
-                        self._answer("text/html; charset=utf-8", live.page())
-                    case "/data":
-                        self._answer("application/json", live.data(int(after) if after.isdecimal() else 0))
-                    case "/present" if present is None:
-                        self.send_error(204)
-                    case "/present" if present is not None:
-                        self._answer("application/json", msgspec.json.encode(present.running))
-                    case "/output" if present is not None:
-                        lines = present.output(parse_qs(target.query).get("id", [""])[0])
-                        self._answer("application/json", msgspec.json.encode(lines))
-                    case _:
-                        self.send_error(404)
-            except (LogError, *UNANSWERED) as error:
-                self.send_error(503, explain=str(error))
 
-        def _answer(self, content_type: str, body: bytes) -> None:
-            self.send_response(200)
-            self.send_header("Content-Type", content_type)
-            self.send_header("Content-Length", str(len(body)))
-            self.send_header("Cache-Control", "no-store")
-            self.end_headers()
-            self.wfile.write(body)
+class _Handler(BaseHTTPRequestHandler):
+    server: PageServer
+    timeout = CLIENT_S
 
-        def log_message(self, format: str, *args: object) -> None:
-            """Do not log requests."""
+    def handle(self) -> None:
+        with contextlib.suppress(OSError):  # the client has gone, or speaks no TLS
+            super().handle()
 
-    return ThreadingHTTPServer((host, port), Handler)
+    def do_GET(self) -> None:
+        try:
+            status, content_type, body = self._answer()
+        except RefusedError as error:
+            status, content_type, body = error.status, TEXT, str(error).encode()
+        except (LogError, *UNANSWERED) as error:
+            status, content_type, body = 503, TEXT, str(error).encode()
+        self.send_response(status)
+        for name, value in {"Content-Type": content_type, "Content-Length": str(len(body)), **_HEADERS}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+    def _answer(self) -> tuple[int, str, bytes]:
+        server, target, host = self.server, urlsplit(self.path), self.headers.get("Host", "")
+        password, slash, path = target.path[1:].partition("/")
+        if server.is_local and host.partition(":")[0] not in server.local_names:
+            raise RefusedError(403, "this is not a name of the host")  # DNS rebinding
+        if not slash or not hmac.compare_digest(password.encode(), server.password.encode()):
+            return 403, HTML, files(__package__).joinpath("page.login.html").read_bytes()
+        if self.command == "POST" and self.headers.get("Origin") != f"{server.scheme}://{host}":
+            raise RefusedError(403, "only the page itself may ask for a change")
+        return self._routed(path, dict(parse_qsl(target.query)))
+
+    def _routed(self, path: str, query: Mapping[str, str]) -> tuple[int, str, bytes]:
+        live, present, after = self.server.live, self.server.present, query.get("after", "")
+        match self.command, path:
+            case "GET", "":
+                return 200, HTML, live.page()
+            case "GET", "data":
+                return 200, JSON, live.data(int(after) if after.isdecimal() else 0)
+            case "GET", "present":
+                return (200, JSON, msgspec.json.encode(present.containers)) if present else (204, JSON, b"")
+            case "GET", "output" if present:
+                return 200, JSON, msgspec.json.encode(present.output(query.get("id", "")))
+            case "POST", action if present:
+                present.change(query.get("id", ""), action, self.client_address[0])
+                return 200, JSON, msgspec.json.encode(present.containers)
+        raise RefusedError(404, "page not found")
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Do not log requests: they have the password."""

@@ -165,11 +165,11 @@ def test_serve_shows_what_comes_and_answers_no_strange_name(story: tuple[Path, d
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None
-        address = process.stdout.readline().removeprefix("http://").rstrip("/\n")
+        address, password = process.stdout.readline().split("/")[2:4]
         connection = http.client.HTTPConnection(address, timeout=30)
 
         def get(path: str, **headers: str) -> tuple[int, bytes]:
-            connection.request("GET", path, headers=headers)
+            connection.request("GET", f"/{password}{path}", headers=headers)
             answer = connection.getresponse()
             body = answer.read()
             connection.close()
@@ -181,6 +181,8 @@ def test_serve_shows_what_comes_and_answers_no_strange_name(story: tuple[Path, d
         assert json.loads(get(f"/data?after={head}")[1])["marks"] == []
         assert get("/elsewhere")[0] == 404
         assert get("/", Host="elsewhere.example")[0] == 403
+        password = "guess"
+        assert get("/data")[0] == 403
     finally:
         process.kill()
         process.wait(10)

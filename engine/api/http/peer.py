@@ -6,6 +6,7 @@ import contextlib
 import functools
 import os
 import pwd
+import re
 import secrets
 import socket
 import struct
@@ -20,6 +21,7 @@ SO_PEERGROUPS = 59
 NOBODY_LOGGED_IN = 0xFFFFFFFF
 _WRAPPERS = frozenset({"docker", "doas", "find", "flock", "parallel", "runuser", "sudo", "time", "timeout", "xargs"})
 _WRAPPERS_MAX = 4
+_ADDRESS = re.compile(r"[0-9a-fA-F.:]{2,45}")
 _SCRIPT_DESCRIPTORS = {"bash": (255,), "dash": (10,), "sh": (10, 255)}
 """Where shells keep their script open."""
 
@@ -61,6 +63,12 @@ class Peer:
         if not self._actor:
             self._actor = f"tcp:{self.address}" if self.address else self._describe()
         return self._actor
+
+    def actor_for(self, forwarded: str) -> str:
+        """Return `actor`, and `for=10.0.0.7` if a local process names its own client in X-Forwarded-For. That is its
+        claim: it is recorded, and decides nothing."""
+        client = forwarded.rpartition(",")[2].strip()
+        return f"{self.actor} for={client}" if not self.address and _ADDRESS.fullmatch(client) else self.actor
 
     def _describe(self) -> str:
         uid, gid = (self.uid == 0 and rootless.owner()) or (self.uid, self.gid)

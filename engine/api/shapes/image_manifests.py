@@ -26,7 +26,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     identity: Mapping[str, Any] = {}
 
 
-def of_entry(entry: Mapping[str, Any], parts: Mapping[str, Part], index: Digest) -> dict[str, Any]:
+def of_entry(entry: Mapping[str, Any], parts: Mapping[Digest, Part], index: Digest) -> dict[str, Any]:
     """Return one entry of an index. entry: as in the index. parts: its local images, by their manifests."""
     shown = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
     annotations = entry.get("annotations") or {}
