@@ -1,15 +1,42 @@
 #!/bin/bash
 # The life of a package in guests with Debian 13 and systemd: `make guest-package`. The first and the second share a data
-# root. The third has a running dockerd and an ordinary user. The fourth has SELinux.
+# root. The third has a running dockerd and an ordinary user. The fourth has SELinux. PARTS chooses among them, and
+# REUSE=1 takes the packages of the last run.
 set -euo pipefail
 trial=$PWD/dist/trial
 answers() { curl -fsS --retry "$1" --retry-all-errors --retry-delay 2 -m 60 http://127.0.0.1:"${2:-8080}"/passwd >/dev/null; }
+orders() { # a new order, the number of all
+    for _ in {1..30}; do
+        [ "$(curl -fsS -m 60 "http://127.0.0.1:8080/cgi-bin/order?$1" || true)" != "$2" ] || return 0
+        sleep 3
+    done
+    return 1
+}
 
-if [ $# = 0 ]; then
+shop_layer() ( # Debian's nginx and Redis, with their libraries
+    mkdir -p "$trial/shop/root/usr/"{bin,lib} && cd "$trial/shop"
+    apt-get -o APT::Sandbox::User=root download -qq nginx redis-tools libjemalloc2 liblzf1 libatomic1
+    for each in *.deb; do dpkg -x "$each" all; done
+    cp all/usr/sbin/nginx all/usr/bin/redis-cli root/usr/bin
+    cp all/usr/bin/redis-check-rdb root/usr/bin/redis-server
+    LD_LIBRARY_PATH=$(echo all/usr/lib/*-linux-*) ldd root/usr/bin/* >libraries
+    awk '$2 == "=>" {print $3}' libraries | sort -u | xargs cp -t root/usr/lib
+    cp --parents "$(awk '$1 ~ /ld-linux/ {print $1; exit}' libraries)" root
+    tar -C root -cf layer.tar .
+)
+
+prepare() {
     rm -rf "$trial"
-    for version in 1 2; do .venv/bin/python -m scripts.package deb --python 3.13 --version $version --output "$trial"; done
-    .venv/bin/python -c "from tests.support.images import *; write_docker_archive('$trial/busybox.tar', 'busybox:latest')"
-    mkfs.ext4 -q "$trial/data.img" 256M
+    .venv/bin/python -m scripts.package deb --python 3.13 --version 1 2 --output "$trial"
+    shop_layer
+    .venv/bin/python - <<END
+from pathlib import Path
+from tests.support.images import busybox_layer, image_of, write_docker_archive
+write_docker_archive("$trial/busybox.tar", "busybox:latest")
+shop = image_of(busybox_layer(), Path("$trial/shop/layer.tar").read_bytes(), compress="none", Env=["PATH=/bin:/usr/bin"])
+Path("$trial/shop.tar").write_bytes(shop.docker_archive("shop:latest"))
+END
+    cp "$(PATH=.tools/usr/bin:$PATH command -v docker)" "$trial"
     # The guests have no network, so they borrow these programs and the libraries that they lack.
     programs=$(command -v newuidmap newgidmap slirp4netns)
     mkdir -p "$trial"/lent/usr/{bin,lib}
@@ -19,21 +46,34 @@ if [ $# = 0 ]; then
     scripts/install-packages.sh secilc
     { printf '(category c%d)\n' {0..1023}; echo "(categoryorder (" c{0..1023} "))"; } >"$trial/categories.cil"
     secilc -o "$trial/policy" -f /dev/null tests/support/selinux.cil "$trial/categories.cil"
+}
+
+if [ $# = 0 ]; then
+    command -v "$ENGINE_VM" >/dev/null || { echo "no $ENGINE_VM here (see ENGINE_VM in the Makefile)" >&2; exit 1; }
+    [ -n "${REUSE-}" ] || prepare
+    failed=
     for part in ${PARTS-first second third fourth}; do
-        boot=$([ $part != fourth ] || echo --cold=security=selinux)
-        "$ENGINE_VM" run --timeout 3000 $boot -- "$0" $part
+        boot=
+        case $part in
+        first) rm -f "$trial/data.img" && mkfs.ext4 -q "$trial/data.img" 256M ;;
+        second) [ -z "$failed" ] || continue ;;
+        fourth) boot=--cold=security=selinux ;;
+        esac
+        "$ENGINE_VM" run --timeout 3000 $boot -- "$0" $part || failed="$failed $part"
     done
+    [ -z "$failed" ] || { echo "failed:$failed" >&2; exit 1; }
     exit
 fi
 
+PS4='+ ${SECONDS}s '
 set -x
 trap 'journalctl -u ishmael --no-pager | tail -40' ERR
-cp .tools/usr/bin/docker /usr/local/bin
+cp "$trial/docker" /usr/local/bin
 echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/trial
 web() { # the port, further options
     docker load -q -i /tmp/busybox.tar
     docker run -d --name web --stop-timeout 1 -p "$1:80" "${@:2}" busybox httpd -f -h /etc
-    answers 30 "$1"
+    answers 150 "$1"
 }
 
 install -m 644 "$trial/busybox.tar" /tmp
@@ -92,7 +132,8 @@ if [ "$1" = third ]; then
     docker run --rm busybox wget -qO- 10.0.2.15:8080/passwd
     carol systemctl --user stop ishmael
     carol ishmaeld --rootless & # from a shell, outside the delegated cgroups
-    answers 300
+    curl -fs --retry 150 --retry-all-errors --retry-delay 5 --unix-socket /run/user/1500/docker.sock localhost/_ping
+    answers 30
     docker run --rm --network host --pids-limit 7 busybox grep -x 7 /sys/fs/cgroup/pids.max
     docker stats --no-stream
     kill "$(cat /run/user/1500/ishmael.pid)"
@@ -113,22 +154,18 @@ mount -o loop "$trial/data.img" /var/lib/ishmael
 dpkg -i "$trial"/ishmael_1*.deb
 
 if [ "$1" = first ]; then
-    docker load -i "$trial/busybox.tar"
-    .tools/usr/bin/docker-compose -p shop -f - up -d <<END
-services:
-  web: {image: busybox, command: httpd -f -h /etc, ports: ["8080:80"], restart: always, stop_grace_period: 1s}
-  db: {image: busybox, command: sleep 100000, volumes: ["data:/data"], restart: unless-stopped, stop_grace_period: 1s}
-volumes: {data: {}}
-END
-    answers 30
+    docker load -q -i "$trial/shop.tar"
+    .tools/usr/bin/docker-compose -p shop -f scripts/package-trial.yml up -d
+    orders first 1
     [ "$(docker exec shop-db-1 cat /proc/1/oom_score_adj)" = 0 ]
     sync
     exit # without a shutdown
 fi
 
-answers 30
+answers 150
+orders second 2
 replay why shop-web-1
-before=$(docker inspect -f '{{.State.Pid}}' shop-web-1 shop-db-1)
+before=$(docker inspect -f '{{.State.Pid}}' shop-{web,api,db}-1)
 engine=$(systemctl show -P MainPID ishmael)
 set +x
 while [ ! -e /tmp/done ]; do docker volume create >/dev/null && echo api || echo lost; sleep 1; done >/tmp/api &
@@ -140,11 +177,12 @@ wait
 sort /tmp/api /tmp/web | uniq -c
 [ "$(cat /tmp/api /tmp/web | grep -c lost)" = 0 ]
 [ "$(systemctl show -P MainPID ishmael)" != "$engine" ]
-[ "$(docker inspect -f '{{.State.Pid}}' shop-web-1 shop-db-1)" = "$before" ]
+[ "$(docker inspect -f '{{.State.Pid}}' shop-{web,api,db}-1)" = "$before" ]
+orders second 2
 
 dpkg -r ishmael
 left=$({ find /etc /run /usr/lib /usr/bin /usr/share/{doc,man} -xdev; ip link; nft list tables; ps -eo args; } |
-    grep -E '[i]shmael|docker0|docker\.sock|: br-|[h]ttpd -f' | grep -v -e 'grep' -e '\.mount' || true)
+    grep -E '[i]shmael|docker0|docker\.sock|: br-|[h]ttpd -f|[n]ginx|[r]edis-server' | grep -v -e 'grep' -e '\.mount' || true)
 [ -z "$left" ]
 [ -s /var/lib/ishmael/events.db ]
 echo "the package has passed"

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 
@@ -40,6 +40,8 @@ FILES = {
     "share/doc/ishmael/grafana.json": "deploy/grafana.json",
 }
 """Below the prefix, each with its source."""
+AWS_SERVICES = frozenset({"logs", "signin", "sso", "sso-oidc", "sts"})
+"""The driver awslogs and botocore's search for credentials call these. The others are a quarter of all files."""
 
 
 def runtime_lock() -> str:
@@ -91,21 +93,35 @@ def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> None:
     _pip(*target, "--require-hashes", "-r", lock)
     _pip(*target, wheel)
     shutil.rmtree(packages / "bin")
+    for service in (packages / "botocore/data").iterdir():
+        if service.is_dir() and service.name not in AWS_SERVICES:
+            shutil.rmtree(service)
 
 
-def deb(scratch: Path, output: Path, python: str, version: str) -> None:
-    """Write the wheel, and a package for the releases that have this version of Python."""
+def deb(scratch: Path, output: Path, python: str, versions: Sequence[str]) -> None:
+    """Write the wheel, and a package with each version number for the releases that have this version of Python."""
     tree, wheel = scratch / "tree", build_wheel(scratch)
     _lay_out(tree / "usr", "/usr", python, wheel)
-    if interpreter := shutil.which(f"python{python}"):  # otherwise the installation compiles, which delays an upgrade
-        subprocess.run([interpreter, "-m", "compileall", "-q", "-s", tree, "-p", "/", tree / "usr" / HOME], check=False)
-    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
-    for source in (ROOT / "deploy/debian").iterdir():
-        _copy(source, tree / "DEBIAN" / source.name, values)
+    _compile(tree, python)
     output.mkdir(parents=True, exist_ok=True)
     print(shutil.copy(wheel, output), flush=True)
-    subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
+    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    for version in versions:
+        values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
+        for source in (ROOT / "deploy/debian").iterdir():
+            _copy(source, tree / "DEBIAN" / source.name, values)
+        subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
+
+
+def _compile(tree: Path, python: str) -> None:
+    """Add the bytecode if this machine has that Python, and the file that says so to deploy/debian/postinst."""
+    interpreter = sys.executable if python == OWN_PYTHON else shutil.which(f"python{python}")
+    arguments = ["-m", "compileall", "-q", "-s", str(tree), "-p", "/", str(tree / "usr" / HOME)]
+    # pyenv has every version on PATH, but runs only the chosen one.
+    if interpreter and not subprocess.call([interpreter, *arguments], env=os.environ | {"PYENV_VERSION": python}):
+        (tree / "usr" / HOME / "compiled").touch()
+    else:
+        print(f"No python{python} has compiled the package, so each installation will.", file=sys.stderr)
 
 
 def install(scratch: Path, prefix: str, destination: str) -> None:
@@ -165,7 +181,7 @@ def main() -> None:
     parser.add_argument("--prefix", default="/usr/local")
     parser.add_argument("--destdir", default="")
     parser.add_argument("--python", default="", help="of the release that the package is for; by default this one's")
-    parser.add_argument("--version", default=PROJECT["version"], help="of the package")
+    parser.add_argument("--version", nargs="+", default=[PROJECT["version"]], help="of the package")
     parser.add_argument("--output", type=Path, default=ROOT / "dist")
     given = parser.parse_args()
     os.umask(0o022)
