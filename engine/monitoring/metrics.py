@@ -28,6 +28,15 @@ from engine.reactors.base import ReactorContext, follow_log
 from engine.reactors.containers.health import HealthReactor
 
 COMMIT_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
+_BUILD_FAILURES = {
+    "unknown instruction: ": "unknown_instruction_error",
+    "ONBUILD requires": "missing_onbuild_arguments_error",
+    "dockerfile parse error": "dockerfile_syntax_error",
+    "Dockerfile cannot be empty": "dockerfile_empty_error",
+    "file with no instructions": "dockerfile_empty_error",
+    'target stage "': "build_target_not_reachable_error",
+}
+"""dockerd's reasons, by the first words that an error has."""
 
 
 class Metrics(Collector):
@@ -95,8 +104,9 @@ class Metrics(Collector):
         match recorded.event:
             case BuildStarted():
                 self._builds.inc()
-            case BuildFailed():
-                self._failures.labels("error_processing_commands_error").inc()
+            case BuildFailed(error=error):
+                reasons = (reason for words, reason in _BUILD_FAILURES.items() if words in error)
+                self._failures.labels(next(reasons, "error_processing_commands_error")).inc()
             case BuildCancelled():
                 self._failures.labels("build_canceled").inc()
 

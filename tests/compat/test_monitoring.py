@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import hmac
 import json
 import re
@@ -11,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
+from engine.api.operations.profiles import Profile
 from engine.build.wire import decode
 from engine.errors import PortError
 from engine.http2 import grpc
@@ -53,7 +55,9 @@ def test_metrics_count_what_happened_and_the_dashboard_uses_them(engine: Engine)
     """MET-01, MET-02."""
     engine.cli("run", "-d", "--health-cmd", "false", "--health-interval", "50ms", "busybox", "sleep", "1000")
     engine.cli("build", "-", data="FROM busybox\nRUN false\n", check=False)
+    engine.cli("build", "-", data="FROM busybox\nWALK\n", check=False)
     for line in (
+        'builder_builds_failed_total{reason="unknown_instruction_error"} 1.0',
         'engine_daemon_container_states_containers{state="running"} 1.0',
         'engine_daemon_container_actions_seconds_count{action="start"} 1.0',
         'ishmael_log_events_total{name="container.started"} 1.0',
@@ -88,7 +92,10 @@ def test_debug_pages_show_tasks_and_memory(engine: Engine) -> None:
     """SYS-25."""
     assert b"task log writer" in engine.request("GET", "/debug/pprof/goroutine")[1]
     assert engine.json("/debug/vars")["memstats"]["max_rss_bytes"] > 1 << 20
-    assert engine.request("GET", "/debug/pprof/heap")[0] == 501
+    for page, unit in (("profile", "nanoseconds"), ("heap", "bytes")):
+        profile = decode(gzip.decompress(engine.request("GET", f"/debug/pprof/{page}?seconds=1")[1]), Profile)
+        assert (profile.texts[0], profile.texts[profile.kind.second]) == ("", unit)
+    assert engine.request("GET", "/debug/pprof/mutex")[0] == 501
 
 
 def spans() -> list[otlp.Span]:

@@ -11,14 +11,20 @@ import trio
 from quart import Blueprint, Response
 from werkzeug.exceptions import NotFound
 
+from engine.aggregates.decider import Reason, Rejected
 from engine.api.context import ApiContext
 from engine.api.http.app import not_implemented
+from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.api.operations.stack_dump import task_stacks
+from engine.api.params import Query
+
+PROFILE_S_MAX = 3600
 
 
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("diagnosis", __name__)
+    profiling = trio.Lock()
 
     @routes.get("/health")
     async def healthy() -> Response:
@@ -31,8 +37,10 @@ def blueprint(context: ApiContext) -> Blueprint:
                 return json_response(_variables(context))
             case ["pprof", "goroutine"] | ["tasks"]:
                 return Response("".join(task_stacks()), content_type="text/plain; charset=utf-8")
+            case ["pprof", "profile" | "heap" as kind]:
+                return await _profile(kind, profiling)
             case ["pprof", *_]:
-                raise not_implemented("a profile in Go's format (use py-spy)")
+                raise not_implemented("any profile but profile, heap and goroutine")
             case _:
                 raise NotFound
 
@@ -45,6 +53,19 @@ def health(context: ApiContext) -> Response:
     if failure := context.commit_failure():
         problems.append(f"the last commit failed: {failure}")
     return json_response({"Healthy": not problems, "Problems": problems}, 503 if problems else 200)
+
+
+async def _profile(kind: str, profiling: trio.Lock) -> Response:
+    from engine.api.operations import profiles
+
+    seconds = Query.of(current_request()).integer("seconds") or 30
+    if not 0 < seconds <= PROFILE_S_MAX:
+        raise Rejected(Reason.INVALID, f"seconds must be from 1 to {PROFILE_S_MAX}")
+    if profiling.locked():
+        raise Rejected(Reason.CONFLICT, "a profile is being taken already")
+    async with profiling:
+        body = await (profiles.heap if kind == "heap" else profiles.processor)(seconds)
+    return Response(body, content_type="application/octet-stream")
 
 
 def _variables(context: ApiContext) -> dict[str, object]:
