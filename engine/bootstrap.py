@@ -25,6 +25,7 @@ from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.selinux import SecurityLabels
 from engine.api.http.listener import serve_api
+from engine.api.http.versions import ENGINE_VERSION
 from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
 from engine.config import proxies, rootless
@@ -75,6 +76,7 @@ if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
     from engine.drivers.linux.network.uplink import Uplink
     from engine.drivers.ports.network_plugins import NetworkPlugins
+    from engine.drivers.ports.nri import NriPlugins
     from engine.drivers.ports.swarm import SwarmDrivers
 
 logger = logging.getLogger("ishmael")
@@ -313,11 +315,18 @@ def _drivers(
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
         checkpoints=_checkpoints(runtime, folders, config) if config.experimental else None,
+        nri=_nri,
         begin=begin,
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),
     )
+
+
+def _nri() -> NriPlugins:
+    from engine.drivers.plugins.nri import HostNriPlugins
+
+    return HostNriPlugins(ENGINE_VERSION)
 
 
 def _checkpoints(runtime: LinuxRuntime, folders: ContainerFolders, config: DaemonConfig) -> Checkpoints:

@@ -23,7 +23,7 @@ from engine.aggregates.node import NodeState
 from engine.aggregates.plugin import PluginState
 from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.aggregates.values.commit import CommitRequest
-from engine.aggregates.values.config import EndpointConfig
+from engine.aggregates.values.config import ContainerConfig, EndpointConfig, HostConfig
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.health import HealthResult
 from engine.aggregates.values.ids import Digest, ImageID
@@ -35,7 +35,7 @@ from engine.aggregates.values.sealed import EncryptedValue
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
 from engine.clock import Clock
-from engine.config.daemon import DaemonConfig
+from engine.config.daemon import DaemonConfig, NriConfig
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import Host
 from engine.drivers.ports.logs import LogEntry, LogQuery
@@ -343,10 +343,24 @@ async def _no_routes() -> Sequence[str]:
     return ()
 
 
+class ContainerAdjuster(Protocol):
+    """The NRI plugins."""
+
+    async def configure(self, config: NriConfig) -> None:
+        """End the plugins, and start them anew if they are enabled. Raises ConfigError; then none runs."""
+        ...
+
+    async def adjust(
+        self, container_id: str, name: str, config: ContainerConfig, host: HostConfig
+    ) -> tuple[ContainerConfig, HostConfig]:
+        """Return the settings of a new container with their changes. Raises PortError."""
+        ...
+
+
 @dataclasses.dataclass(kw_only=True)
 class ApiContext:
     """The dependencies of routes. `ports`: the drivers by name (`ports.streams`, `ports.registry`). A reload replaces
-    `config` and `facts`; the rest never changes."""
+    `config`, `facts` and `nri`; the rest never changes."""
 
     application: Application
     pump: Pump
@@ -368,6 +382,8 @@ class ApiContext:
     lasting: trio.Nursery
     """For work that continues when its client disconnects. It ends with the engine."""
     execs_ahead: ExecPreparation = dataclasses.field(default_factory=NoPreparation)
+    nri: ContainerAdjuster | None = None
+    """None until a configuration enables NRI."""
     plugin_logs: PluginLogs | None = None
     recent_health: Callable[[ContainerState], Sequence[HealthResult]] = lambda state: state.health.log
     """The last probes of a container, including those that changed nothing."""

@@ -76,6 +76,15 @@ DEFAULT_ADDRESS_POOLS = (
 """dockerd's default pools, IPv4 only."""
 
 
+class NriConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """`nri-opts`. socket_path: where plugins may connect by themselves; "" for nowhere."""
+
+    enable: bool = False
+    plugin_path: str = "/usr/libexec/docker/nri-plugins"
+    plugin_config_path: str = "/etc/docker/nri/conf.d"
+    socket_path: str = ""
+
+
 class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     """All configurable values with their defaults. Sizes in bytes, times in seconds, paths absolute.
 
@@ -150,6 +159,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     default_cgroupns_mode: str = ""
     default_stop_timeout_s: int = 10
     cdi_spec_dirs: tuple[str, ...] = ("/etc/cdi", "/var/run/cdi")
+    nri_opts: NriConfig = NriConfig()
     init: bool = False
     init_path: str = ""
     no_new_privileges: bool = False

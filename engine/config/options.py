@@ -28,6 +28,7 @@ from engine.config.daemon import (
     AddressPool,
     ConfigError,
     DaemonConfig,
+    NriConfig,
     RuntimeConfig,
     Webhook,
     size_bytes,
@@ -69,7 +70,7 @@ class Kind(enum.Enum):
     WEBHOOKS = "webhooks"
     RULES = "rules"
     FEATURES = "features"
-    OBJECT = "object"
+    NRI = "object"
     ANY = "anything"
     DRIVER_OPTIONS = "driver options"
 
@@ -282,7 +283,7 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
     _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no gossip to diagnose; see network inspect -v"),
-    _refuse("nri-opts", Kind.OBJECT, {}, "there are no NRI plugins", also=({"enable": False}, {"enable": "false"})),
+    _have("nri-opts", Kind.NRI, "enable, plugin-path, plugin-config-path, socket-path; see docs/design/plugins.md"),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
 )
 
@@ -647,10 +648,11 @@ def _features(source: object) -> dict[str, bool]:
     return {name: _boolean(value) if separator else True for name, separator, value in pairs}
 
 
-def _object(source: object) -> dict[str, object]:
-    if isinstance(source, dict):
-        return source
-    return {key: value for text in _list(source) for key, value in _map(text.split(",")).items()}
+def _nri(source: object) -> NriConfig:
+    if not isinstance(source, dict):
+        pairs = (word.partition("=") for text in _list(source) for word in text.split(","))
+        source = {key: _boolean(value or True) if key == "enable" else value for key, _, value in pairs}
+    return msgspec.convert({key: value for key, value in source.items() if value != ""}, NriConfig)
 
 
 def _shown(value: object) -> str:
@@ -682,7 +684,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.WEBHOOKS: lambda source: msgspec.convert(source, tuple[Webhook, ...]),
     Kind.RULES: authorization.read,
     Kind.FEATURES: _features,
-    Kind.OBJECT: _object,
+    Kind.NRI: _nri,
     Kind.ANY: lambda source: source,
 }
 _BY_FLAG = {option.flag: option for option in OPTIONS if option.flag}

@@ -147,6 +147,7 @@ class Engine:
 
     async def _make_app(self, nursery: trio.Nursery) -> None:
         self._context = self._make_context(nursery)
+        await self._configure_nri()
         self.app = create_app(self._context)
         self._tracing = start_tracing(self.reactor_context, nursery, os.environ)
         self.app.middleware = self._tracing + await authorization(self.app, self._context, self.config)
@@ -269,13 +270,23 @@ class Engine:
         told = {**attributes(self.config), "name": self._drivers.host.facts().name}
         report = ReportReloaded(engine_id=self._context.engine_id, attributes=told)
         try:
+            await self._configure_nri()
             await self.reactor_context.application.execute(
                 report, cause=Cause(actor="signal:SIGHUP", correlation="reload")
             )
         except BaseException:
             self.app.middleware = middleware
             self._take_up(before)
+            await self._configure_nri()
             raise
+
+    async def _configure_nri(self) -> None:
+        if self._context.nri is None and self.config.nri_opts.enable and self._drivers.nri and not self.damage:
+            from engine.daemon.nri import NriService
+
+            self._context.nri = NriService(self._context, self._drivers.nri())
+        if self._context.nri is not None:
+            await self._context.nri.configure(self.config.nri_opts)
 
     def _take_up(self, config: DaemonConfig) -> None:
         self.config = self._context.config = config

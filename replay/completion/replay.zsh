@@ -184,6 +184,9 @@ _shtab_replay_serve_options=(
   "--host[address to listen on (127.0.0.1)\; the printed URL is the password]:host:"
   "--port[port to listen on (8421)\; 0 chooses one]:port:"
   "--browse[open a browser]"
+  "--control[let the page start, stop, restart, pause and remove containers\; needs TLS beyond loopback]"
+  "--tlscert[serve HTTPS with this certificate]:FILE:"
+  "--tlskey[its key, unless the certificate\'s file has it]:FILE:"
   "--events[the number of events on the page (20000)\; 0 is all]:N:"
 )
 

@@ -44,6 +44,10 @@ def config_page() -> str:
     lines += [_other_row(option) for option in OPTIONS if not option.implemented]
     legacy = [f"`{old}` is read as `{new}`" for old, new in LEGACY_KEYS.items()]
     lines += ["", f"{', '.join(legacy)}. Keys of `runtimes` that dockerd does not know are read over, as there."]
+    lines += [
+        "The three keys of proxies may stand inside `proxies`. `default-init`, `resolv-conf`, `swarm-raft-*` and",
+        "`containerd-plugin-namespace` appear in dockerd's source, but have no flag, so dockerd refuses them too.",
+    ]
     return "\n".join(lines) + "\n"
 
 
@@ -64,7 +68,7 @@ def _row(option: Option, defaults: DaemonConfig) -> str:
 
 
 def _default(option: Option, value: object) -> str:
-    if value is None:
+    if value is None or option.kind in (Kind.BUILDER, Kind.NRI):
         return ""
     if option.kind is Kind.POOLS:
         return "Docker's pools"

@@ -141,6 +141,9 @@ class NewContainer:
             raise
         image_config = await context.images.config_of(image)
         config = merge(request.config, image_config.config)
+        if context.nri is not None:
+            config, host = await context.nri.adjust(container_id, name, config, request.host)
+            request = replace(request, host=host)
         plan = planning.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
         command = await self._command(plan)
         await self._append(command, cause)

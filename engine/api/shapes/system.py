@@ -159,6 +159,9 @@ def gated(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         keys["FirewallBackend"] = {"Driver": "nftables"}
     if api_version >= (1, 50) and facts.devices:
         keys["DiscoveredDevices"] = [{"Source": "cdi", "ID": name} for name in facts.devices]
+    if api_version >= (1, 53) and facts.config.nri_opts.enable:
+        options = msgspec.to_builtins(facts.config.nri_opts)
+        keys["NRI"] = {"Info": [(key, value) for key, value in options.items() if value and key != "enable"]}
     if api_version < (1, 50):
         keys |= {"BridgeNfIptables": False, "BridgeNfIp6tables": False}
     return keys

@@ -33,6 +33,7 @@ from engine.drivers.ports.volume import HostPaths, Volumes
 
 if TYPE_CHECKING:
     from engine.drivers.ports.network_plugins import NetworkPlugins
+    from engine.drivers.ports.nri import NriPlugins
     from engine.drivers.ports.swarm import SwarmDrivers
 
 
@@ -78,6 +79,8 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     leave_clients_attached: Callable[[], None]
     configure: Callable[[DaemonConfig], None]
     """Applies a reloaded configuration."""
+    nri: Callable[[], NriPlugins] | None = None
+    """Loads the driver."""
     checkpoints: Checkpoints | None = None
     """Only in experimental mode."""
     end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint

@@ -1,0 +1,175 @@
+"""The port NriPlugins: starts plugins, accepts their connections, and calls them.
+
+A plugin registers, is configured, gets the list of containers, and is then asked about each new one. Source:
+containerd/nri pkg/adaptation.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import re
+import socket
+import struct
+import subprocess
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from engine.accepting import accept_forever
+from engine.build.wire import M, Message
+from engine.bulkhead import Bulkhead
+from engine.config.daemon import NriConfig
+from engine.drivers.plugins import nri_messages as m
+from engine.drivers.plugins.nri_adjustments import Adjustments, described
+from engine.drivers.plugins.ttrpc import ANSWER_S, Connection, Request, read
+from engine.drivers.ports.nri import Adjustment, Listing, NriContainer
+from engine.errors import PortError
+from engine.printable import printable
+
+logger = logging.getLogger("ishmael.nri")
+REGISTRATION_S = 30
+_NAME = re.compile(r"[0-9]{2}-[A-Za-z0-9_.+-]{1,200}")
+
+
+class _Plugin:
+    """name: `10-logger`; one that has connected by itself has none until it registers."""
+
+    def __init__(self, stream: trio.abc.Stream, name: str = "", config: str = "") -> None:
+        self.connection, self.name, self._config = Connection(stream), name, config
+        self.events = 0
+        self.registered, self.settled = trio.Event(), trio.Event()
+        """settled: it is ready, or has failed."""
+
+    def handle(self, request: Request) -> str:
+        if request.method != "RegisterPlugin":
+            return "not implemented"
+        said = read(request.payload, m.Plugin)
+        if not _NAME.fullmatch(name := self.name or f"{said.index}-{said.name}"):
+            return "invalid plugin index or name"
+        self.name = name
+        self.registered.set()
+        return ""
+
+    async def call(self, method: str, request: Message, kind: type[M]) -> M:
+        return await self.connection.call(m.SERVICE, method, request, kind)
+
+    async def validate(self, request: m.Validate) -> None:
+        verdict = await self.call("ValidateContainerAdjustment", request, m.Validated)
+        if verdict.rejects:
+            raise PortError("validate", f"rejected: {verdict.reason}")
+
+    async def introduce(self, version: str, listing: Listing) -> None:
+        times = m.Configure(registration_ms=REGISTRATION_S * 1000, request_ms=ANSWER_S * 1000)
+        configure = replace(times, config=self._config, runtime="docker", version=version)
+        events = (await self.call("Configure", configure, m.Configured)).events
+        for pod, container in map(described, listing()):  # one by one, because messages have a limit
+            await self.call("Synchronize", m.Synchronize(pods=(pod,), containers=(container,), more=True), Message)
+        if (await self.call("Synchronize", m.Synchronize(), m.Synchronized)).updates:
+            raise PortError("synchronize", "container updates during sync are not implemented")
+        self.events = events or m.CREATES | m.VALIDATES
+        self.settled.set()
+
+
+class HostNriPlugins:
+    """version: the engine's."""
+
+    def __init__(self, version: str) -> None:
+        self._version = version
+        self._plugins: list[_Plugin] = []
+
+    async def run(
+        self, config: NriConfig, sockets: Sequence[socket.socket], listing: Listing, task_status: trio.TaskStatus[None]
+    ) -> None:
+        async with trio.open_nursery() as nursery:
+
+            def begin(stream: trio.SocketStream) -> None:
+                _, uid, _ = struct.unpack("3i", stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+                if uid == os.geteuid():
+                    nursery.start_soon(self._serve, _Plugin(stream), listing, name="NRI plugin")
+                else:
+                    stream.socket.close()
+
+            for sock in sockets:
+                nursery.start_soon(_accept, sock, begin, name="NRI listener")
+            for program in sorted(map(Path, await trio.Path(config.plugin_path).glob("*"))):
+                if _NAME.fullmatch(program.name) and os.access(program, os.X_OK):
+                    await nursery.start(self._launch, program, Path(config.plugin_config_path), listing)
+                else:
+                    logger.warning("%s is no executable with a name like 10-plugin", program)
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def adjust(self, container: NriContainer) -> Adjustment:
+        plugins, adjustments = sorted(self._plugins, key=lambda plugin: plugin.name), Adjustments(container)
+        try:
+            for plugin in plugins:
+                await plugin.settled.wait()
+                if plugin.events & m.CREATES:
+                    answer = await plugin.call("CreateContainer", adjustments.request(), m.Created)
+                    adjustments.add(m.Plugin(index=plugin.name[:2], name=plugin.name[3:]), answer)
+            for plugin in plugins:
+                if plugin.events & m.VALIDATES:
+                    await plugin.validate(adjustments.validation())
+        except PortError as error:
+            raise PortError("create", f"NRI plugin {plugin.name}: {printable(error.message[:1000])}") from error
+        return adjustments.result()
+
+    async def _launch(self, program: Path, configs: Path, listing: Listing, task_status: trio.TaskStatus[None]) -> None:
+        index, _, base = program.name.partition("-")
+        ours, theirs = trio.socket.socketpair()
+        with ours, theirs:
+            env = {"NRI_PLUGIN_IDX": index, "NRI_PLUGIN_NAME": base, "NRI_PLUGIN_SOCKET": str(theirs.fileno())}
+            files = (configs / f"{name}.conf" for name in (program.name, base))
+            try:
+                config = next((file.read_text("utf-8") for file in files if file.exists()), "")
+                os.set_blocking(theirs.fileno(), True)
+                process = await trio.lowlevel.open_process(
+                    [program], env=env, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
+                )
+            except (OSError, UnicodeError) as error:
+                logger.warning("cannot start the NRI plugin %s: %s", program.name, error)
+                task_status.started()
+                return
+            theirs.close()
+            plugin = _Plugin(trio.SocketStream(ours), program.name, config)
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._serve, plugin, listing, name=f"NRI plugin {plugin.name}")
+                    await plugin.settled.wait()
+                    task_status.started()
+            finally:
+                process.kill()
+                with trio.move_on_after(ANSWER_S, shield=True):
+                    await process.wait()
+
+    async def _serve(self, plugin: _Plugin, listing: Listing) -> None:
+        """Return when the plugin's connection has ended."""
+        reason = "its connection has ended, or it has not registered in time"
+        with Bulkhead("NRI plugin").contain():
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._admit, plugin, listing, nursery.cancel_scope, name="NRI registration")
+                    await plugin.connection.receive(plugin.handle)
+                    nursery.cancel_scope.cancel()
+            except* PortError as errors:
+                reason = printable(str(errors.exceptions[0]))
+            finally:
+                self._plugins = [other for other in self._plugins if other is not plugin]
+                plugin.settled.set()
+        logger.warning("containers are now created without the NRI plugin %s: %s", plugin.name, reason)
+
+    async def _admit(self, plugin: _Plugin, listing: Listing, connection: trio.CancelScope) -> None:
+        connection.relative_deadline = REGISTRATION_S
+        await plugin.registered.wait()
+        self._plugins.append(plugin)
+        await plugin.introduce(self._version, listing)
+        connection.deadline = math.inf
+
+
+async def _accept(sock: socket.socket, begin: Callable[[trio.SocketStream], None]) -> None:
+    async with trio.SocketListener(trio.socket.from_stdlib_socket(sock.dup())) as listener:
+        await accept_forever(listener, Bulkhead("NRI listener"), begin)

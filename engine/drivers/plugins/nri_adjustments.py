@@ -1,0 +1,117 @@
+"""Combines what several NRI plugins ask for one container. Pure.
+
+Source: containerd/nri pkg/adaptation/result.go; moby daemon/internal/nri for what is supported.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from engine.aggregates.values.config import Mount
+from engine.build.wire import encode
+from engine.drivers.plugins import nri_messages as m
+from engine.drivers.plugins.ttrpc import read
+from engine.drivers.ports.nri import Adjustment, NriContainer
+from engine.errors import PortError
+
+
+def described(container: NriContainer) -> tuple[m.Pod, m.Container]:
+    """As with dockerd, each container is in a pod of its own."""
+    pod = m.Pod(id=container.container_id, name=container.name and f"/{container.name}")
+    return pod, m.Container(
+        id=pod.id,
+        pod=pod.id,
+        name=pod.name,
+        state=m.STATES.get(container.status, m.STOPPED),
+        labels=container.labels,
+        annotations=container.annotations,
+        args=container.args,
+        env=container.env,
+        pid=container.pid,
+    )
+
+
+class Adjustments:
+    """A key with a leading `-` is removed. Only after that may a plugin set what an earlier one has set."""
+
+    def __init__(self, container: NriContainer) -> None:
+        self._pod, self._original = described(container)
+        self._env = {entry.partition("=")[0]: entry for entry in container.env}
+        self._variables: list[m.Variable] = []
+        self._mounts: dict[str, m.Mount] = {}
+        self._owners: dict[int, dict[str, str]] = {m.ENV: {}, m.MOUNTS: {}}
+        self._plugins: list[m.Plugin] = []
+
+    def request(self) -> m.Create:
+        """The next plugin sees the changes of the earlier ones."""
+        container = replace(self._original, env=tuple(self._env.values()), mounts=tuple(self._mounts.values()))
+        return m.Create(pod=self._pod, container=container)
+
+    def add(self, plugin: m.Plugin, answer: m.Created) -> None:
+        """Raises PortError."""
+        wanted = _supported(answer)
+        self._plugins.append(plugin)
+        self._variables += wanted.env
+        for variable in wanted.env:
+            if self._claim(m.ENV, variable.key, plugin):
+                self._env[variable.key] = f"{variable.key}={variable.value}"
+            else:
+                self._env.pop(variable.key[1:], None)
+        for mount in wanted.mounts:
+            if self._claim(m.MOUNTS, mount.destination, plugin):
+                self._mounts[mount.destination] = mount
+            elif self._mounts.pop(mount.destination[1:], None) is None:
+                raise PortError("adjust", "only the mounts of other plugins can be removed")
+
+    def validation(self) -> m.Validate:
+        fields = (m.OwnedField(field=field, keys=m.KeyOwners(plugins=keys)) for field, keys in self._owners.items())
+        return m.Validate(
+            pod=self._pod,
+            container=self._original,
+            adjustment=m.Adjustment(env=tuple(self._variables), mounts=tuple(self._mounts.values())),
+            owners=m.Owners(containers={self._pod.id: m.FieldOwners(fields=tuple(fields))}),
+            plugins=tuple(self._plugins),
+        )
+
+    def result(self) -> Adjustment:
+        mounts = (
+            Mount(type=one.type, source=one.source, target=one.destination, read_only=bool(one.options))
+            for one in self._mounts.values()
+        )
+        return Adjustment(env=tuple(self._env.values()), mounts=tuple(mounts))
+
+    def _claim(self, field: int, key: str, plugin: m.Plugin) -> bool:
+        """Return whether the key is set, not removed."""
+        owners, name = self._owners[field], f"{plugin.index}-{plugin.name}"
+        if key.startswith("-"):
+            owners.pop(key[1:], None)
+            return False
+        if owners.setdefault(key, name) != name:
+            raise PortError("adjust", f"{owners[key]} has set {key} already")
+        return True
+
+
+def _supported(answer: m.Created) -> m.Adjustment:
+    wanted = answer.adjustment or m.Adjustment()
+    linux = read(wanted.linux, m.Linux)
+    resources = linux.resources or m.Resources()
+    others = {
+        "annotations": wanted.annotations,
+        "hooks": wanted.hooks,
+        "linux": encode(linux) != wanted.linux,
+        "linux.resources.memory": resources.memory,
+        "linux.resources.cpu": resources.cpu,
+        "rlimits": wanted.rlimits,
+        "CDI": wanted.devices,
+        "args": wanted.args,
+        "updates": answer.updates,
+        "evictions": answer.evictions,
+        "mount options other than ro": any(set(mount.options) - {"ro", "readonly"} for mount in wanted.mounts),
+    }
+    if unsupported := [name for name, value in others.items() if value]:
+        raise PortError("adjust", f"unsupported container adjustments: {','.join(unsupported)}")
+    if any(not one.key or "=" in one.key or "\0" in one.key + one.value for one in wanted.env):
+        raise PortError("adjust", "invalid environment variable")
+    if any("\0" in one.source + one.destination for one in wanted.mounts):
+        raise PortError("adjust", "invalid mount")
+    return wanted
