@@ -31,6 +31,7 @@ DEFAULT_CONFIG_FILE = "/etc/ishmael/daemon.json"
 BUILT_IN_RUNTIMES = ("native", "runc", "io.containerd.runc.v2")
 """The engine's own runtime, and the names of dockerd's built-in runtime in existing configuration files. A runtime that
 the configuration adds under the name `runc` takes precedence."""
+SNAPSHOTTER = "containerd-snapshotter"
 STORAGE_DRIVERS = frozenset({"", "overlay2", "vfs"})
 """"" chooses a driver that works on the data root."""
 LOG_LEVELS = frozenset({"panic", "fatal", "error", "warn", "info", "debug", "trace"})
@@ -146,8 +147,6 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     builder: BuilderConfig = BuilderConfig()
     features: Mapping[str, bool] = {}
-    classic_store: bool = False
-    """Clients are offered only what dockerd's graph drivers can do: docs/design/images.md, "Kinds of store"."""
 
     default_runtime: str = "native"
     runtimes: Mapping[str, RuntimeConfig] = {}
@@ -202,6 +201,11 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     history_events: int = 32_768
     history_low_days: int = 30
     history_bytes_max: int = 0
+
+    @property
+    def classic_store(self) -> bool:
+        """Clients are offered only what dockerd's graph drivers can do: docs/design/images.md, "Kinds of store"."""
+        return self.features.get(SNAPSHOTTER) is False
 
 
 def validate(config: DaemonConfig) -> DaemonConfig:

@@ -420,7 +420,6 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
     _complete_tls(fields)
     if fields.get("features", {}).get("cdi") is False:
         fields["cdi_spec_dirs"] = ()
-    fields["classic_store"] = fields.get("features", {}).get("containerd-snapshotter") is False
     try:
         fields["hosts"] = _hosts(fields.get("hosts", ()), TLS_PORT if fields.get("tls") else PLAIN_PORT)
     except ConfigError as error:

@@ -15,7 +15,7 @@ import logging
 import msgspec
 from msgspec.structs import replace
 
-from engine.config.daemon import DaemonConfig
+from engine.config.daemon import SNAPSHOTTER, DaemonConfig
 
 RELOADABLE = (
     "authorization_plugins",
@@ -48,13 +48,16 @@ LEVELS = {
 
 def reloaded(current: DaemonConfig, read: DaemonConfig) -> DaemonConfig:
     """Return the effective configuration after a reload."""
+    if read.classic_store != current.classic_store:  # clients in the middle of a build rely on it
+        read = replace(read, features={**read.features, SNAPSHOTTER: not current.classic_store})
     return replace(current, **{name: getattr(read, name) for name in RELOADABLE})
 
 
 def left_alone(first: DaemonConfig, read: DaemonConfig) -> tuple[str, ...]:
     """Return the names of changed values that need a restart. first: the configuration at the engine's start."""
     names = DaemonConfig.__struct_fields__
-    return tuple(n for n in names if n not in RELOADABLE and getattr(first, n) != getattr(read, n))
+    changed = tuple(n for n in names if n not in RELOADABLE and getattr(first, n) != getattr(read, n))
+    return changed if first.classic_store == read.classic_store else (*changed, SNAPSHOTTER)
 
 
 def attributes(config: DaemonConfig) -> dict[str, str]:

@@ -44,3 +44,10 @@ def test_a_file_that_has_become_empty_removes_no_rules(tmp_path: Path) -> None:
         reread()
     file.write_text("{}")
     assert reread().authorization_rules is None
+
+
+def test_the_kind_of_image_store_waits_for_a_restart() -> None:
+    """SYS-21."""
+    first, read = DaemonConfig(), DaemonConfig(features={"containerd-snapshotter": False})
+    assert (reloaded(first, read).classic_store, reloaded(read, first).classic_store) == (False, True)
+    assert left_alone(first, read) == ("containerd-snapshotter",)
