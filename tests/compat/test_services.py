@@ -49,6 +49,21 @@ def error_of(node: Engine, service: str) -> str:
     return node.wait_for(lambda: next(filter(None, (task["Status"].get("Err") for task in tasks(node, service))), ""))
 
 
+def test_a_credential_spec_is_stored_and_linux_rejects_its_tasks(node: Engine) -> None:
+    """SWM-25: a config with the target Runtime is in use, and is no file."""
+    config = node.post("/configs/create", {"Name": "account", "Data": "e30="})["ID"]
+    create(node, "web", "--credential-spec=config://account", "--restart-condition=none")
+    assert error_of(node, "web") == f'invalid --security-opt 2: "credentialspec=config://{config}"'
+    assert tasks(node, "web", "rejected")
+    service = node.json("/services/web")
+    shown = service["Spec"]["TaskTemplate"]["ContainerSpec"]
+    assert shown["Privileges"].pop("CredentialSpec") == {"Config": config, "File": "", "Registry": ""}
+    assert shown["Configs"] == [{"Runtime": {}, "ConfigID": config, "ConfigName": "account"}]
+    assert b"is in use" in node.request("DELETE", "/configs/account")[1]
+    node.post("/services/create", {**service["Spec"], "Name": "plain"})
+    assert node.json(f"/containers/{container(running(node, 'plain', 1)[0])}/json")["Mounts"] == []
+
+
 def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> None:
     """SWM-10, SWM-16, SWM-26."""
     create(node, "web", "-e", "VERSION=one-of-a-kind", "--update-monitor", "1ms", "--rollback-monitor", "1ms")

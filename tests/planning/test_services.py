@@ -214,6 +214,17 @@ def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
         ({"ContainerSpec": {"Image": "a", "Hostname": "{{.Node.Name}}"}}, "can't evaluate field Name"),
         ({"ContainerSpec": {"Image": "a", "Env": ["A=" + '{{""' * 100_000]}}, "unclosed action"),
         ({"ContainerSpec": {"Image": "a", "Hostname": "{{range 999}}{{end}}"}}, "too many steps"),
+        *(
+            ({"ContainerSpec": {"Image": "a", "Privileges": {"CredentialSpec": dict.fromkeys(kinds, "x")}}}, words)
+            for kinds, words in (
+                ((), 'invalid CredentialSpec: must either provide "file", "registry", or "config"'),
+                (("File", "Registry"), 'both "file" and "registry" credential specs'),
+                (("File", "Registry", "Config"), 'both "config", "file", and "registry" credential specs'),
+                (("Config",), "references config 'x', but that config isn't in config references with RuntimeTarget"),
+            )
+        ),
+        ({"ContainerSpec": {"Image": "a", "Configs": [{}]}}, "either File or Runtime should be set"),
+        ({"ContainerSpec": {"Image": "a", "Configs": [{"File": {}, "Runtime": {}}]}}, "both File and Runtime"),
         ({"Runtime": "attachment"}, "not implemented"),
         ({"Runtime": "plugin"}, "mismatched Runtime"),
     ],

@@ -49,8 +49,11 @@ class SecretReference(Value, frozen=True, kw_only=True):
 
 
 class ConfigReference(Value, frozen=True, kw_only=True):
+    """Has either a file, or `runtime`: then the config is for a credential spec, and no task sees it."""
+
     KIND: ClassVar[str] = "config"
     file: FileTarget | None = None
+    runtime: Empty | None = None
     id: str = field(default="", name="ConfigID")
     name: str = field(default="", name="ConfigName")
 
@@ -76,8 +79,21 @@ class Confinement(Value, frozen=True, kw_only=True):
     profile: bytes = b""
 
 
+class CredentialSpec(Value, frozen=True, kw_only=True, omit_defaults=False):
+    """Where Windows finds a managed service account: one of the three. config: an id."""
+
+    config: str = ""
+    file: str = ""
+    registry: str = ""
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """The fields that are set."""
+        return {kind: place for kind, place in msgspec.structs.asdict(self).items() if place}
+
+
 class Privileges(Value, frozen=True, kw_only=True):
-    credential_spec: Mapping[str, str] | None = None
+    credential_spec: CredentialSpec | None = None
     selinux: SELinuxContext | None = field(default=None, name="SELinuxContext")
     seccomp: Confinement | None = None
     app_armor: Confinement | None = None

@@ -63,7 +63,9 @@ def task_files(spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned) 
     values = {key: item.data for key, item in items.items() if item is not None}
     files = []
     for reference in spec.container.references:
-        item, what, target = items[reference.id], f"{reference.KIND} {reference.name}", reference.file or FileTarget()
+        item, what, target = items[reference.id], f"{reference.KIND} {reference.name}", reference.file
+        if target is None:
+            continue
         if item is None:
             raise Rejected(Reason.NOT_FOUND, f"{what} not found")
         if item.templating not in ("", "golang"):
@@ -192,6 +194,9 @@ def _host_config(spec: ServiceSpec) -> HostConfig:
 
 
 def _security_options(privileges: Privileges) -> Iterator[str]:
+    if privileges.credential_spec is not None:
+        # As with dockerd on Linux, the container is refused: it must not run without the account that it asks for.
+        yield from (f"credentialspec={kind}://{place}" for kind, place in privileges.credential_spec.sources.items())
     selinux, seccomp = privileges.selinux or SELinuxContext(), privileges.seccomp or Confinement()
     if selinux.disable:
         yield "label=disable"

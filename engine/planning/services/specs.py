@@ -21,8 +21,10 @@ from engine.aggregates.values.service import (
     DEFAULT_UPDATE,
     MONITOR_NS,
     Amounts,
+    ConfigReference,
     Confinement,
     ContainerSpec,
+    CredentialSpec,
     DNSConfig,
     Empty,
     EndpointSpec,
@@ -229,8 +231,8 @@ def _container(container: ContainerSpec) -> ContainerSpec:
         )
     require(health.retries >= 0, "ContainerSpec: Retries in HealthConfig cannot be negative")
     privileges = container.privileges or Privileges()
-    if any((privileges.credential_spec or {}).values()):
-        raise unsupported("credential specs")
+    if privileges.credential_spec is not None:
+        _check_credentials(privileges.credential_spec, container)
     choice(
         (privileges.seccomp or Confinement()).mode, ("default", "unconfined", "custom"), 'invalid seccomp mode: "{}"'
     )
@@ -252,11 +254,32 @@ def _mount(mount: Mount) -> Mount:
     return replace(mount, type=kind)
 
 
+def _check_credentials(credentials: CredentialSpec, container: ContainerSpec) -> None:
+    kinds = [f'"{kind}"' for kind in credentials.sources]
+    if len(kinds) != 1:
+        words = 'must either provide "file", "registry", or "config" for credential spec'
+        if kinds:
+            first = ", ".join(kinds[:-1]) + ("," if len(kinds) > 2 else "")
+            words = f"cannot specify both {first} and {kinds[-1]} credential specs"
+        raise Rejected(Reason.INVALID, f"invalid CredentialSpec: {words}")
+    require(
+        credentials.config in ("", *(each.id for each in container.configs if each.runtime is not None)),
+        f"CredentialSpec references config '{credentials.config}', "
+        "but that config isn't in config references with RuntimeTarget",
+    )
+
+
 def _check_references(container: ContainerSpec) -> None:
+    for config in container.configs:
+        if (config.file is None) == (config.runtime is None):
+            words = "cannot specify both File and Runtime" if config.file else "either File or Runtime should be set"
+            raise Rejected(Reason.INVALID, f"invalid Config: {words}")
     targets: dict[tuple[str, str], str] = {}
     for reference in container.references:
         kind, file = reference.KIND, reference.file or FileTarget()
         require(reference.id and reference.name, f"malformed {kind} reference")
+        if isinstance(reference, ConfigReference) and reference.runtime is not None:
+            continue
         require(reference.file, f"malformed {kind} reference, no target provided")
         require(file.name, f"malformed file {kind} reference, invalid target file name provided")
         require(
