@@ -13,7 +13,7 @@ from engine.aggregates.values.sealed import EncryptedValue
 
 
 class CreateSecret(task_file.CreateFile, frozen=True, kw_only=True):
-    value: EncryptedValue
+    value: EncryptedValue | None
 
 
 class UpdateSecret(task_file.UpdateFile, frozen=True, kw_only=True):
@@ -26,7 +26,7 @@ class RemoveSecret(task_file.RemoveFile, frozen=True, kw_only=True):
 
 class SecretCreated(task_file.FileCreated, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "secret.created"
-    value: EncryptedValue
+    value: EncryptedValue | None
 
 
 class SecretUpdated(task_file.FileUpdated, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ class SecretRemoved(task_file.FileRemoved, frozen=True, kw_only=True):
 class SecretState(task_file.FileState, frozen=True, kw_only=True):
     id: SecretID
     value: EncryptedValue | None = None
-    """None only before the secret is created."""
+    """None if a plugin has the value."""
 
 
 KIND = task_file.FileKind(

@@ -30,13 +30,14 @@ class FileCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateFile(FileCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReserveName`."""
+    """In one transaction with `ReserveName`. driver: the plugin that has a secret's value; `value` is None then."""
 
     BEGINS: ClassVar[bool] = True
     name: str
     labels: Mapping[str, str]
-    value: Value
+    value: Value | None
     templating: Driver | None
+    driver: Driver | None = None
 
 
 class UpdateFile(FileCommand, frozen=True, kw_only=True):
@@ -55,9 +56,10 @@ class RemoveFile(FileCommand, frozen=True, kw_only=True):
 class FileCreated(Event, frozen=True, kw_only=True):
     at: int
     name: str
-    value: Value
+    value: Value | None
     labels: Mapping[str, str] = {}
     templating: Driver | None = None
+    driver: Driver | None = None
 
 
 class FileUpdated(Event, frozen=True, kw_only=True):
@@ -84,6 +86,7 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     labels: Mapping[str, str] = {}
     value: Value | None = None
+    driver: Driver | None = None
     templating: Driver | None = None
 
 
@@ -133,7 +136,8 @@ class FileKind(Generic[S]):
         now = replace(state, status=row[0], updated_at=event.at, version=state.version + 1)
         match event:
             case FileCreated(name=name, labels=labels, value=value, templating=templating):
-                return replace(now, created_at=event.at, name=name, labels=labels, value=value, templating=templating)
+                now = replace(now, created_at=event.at, name=name, labels=labels)
+                return replace(now, value=value, templating=templating, driver=event.driver)
             case FileUpdated():
                 return replace(now, labels=event.labels)
             case FileRemoved():
@@ -147,7 +151,10 @@ class FileKind(Generic[S]):
         match command:
             case CreateFile(name=name, labels=labels, value=value, templating=templating):
                 check_name(name)
-                return (self._created(at=command.at, name=name, labels=labels, value=value, templating=templating),)
+                created = self._created(
+                    at=command.at, name=name, labels=labels, value=value, templating=templating, driver=command.driver
+                )
+                return (created,)
             case UpdateFile():
                 if command.name != state.name or command.other_value:
                     raise refused("InvalidArgument", LABELS_ONLY)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import socket
 import subprocess
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -62,6 +64,44 @@ def test_a_credential_spec_is_stored_and_linux_rejects_its_tasks(node: Engine) -
     assert b"is in use" in node.request("DELETE", "/configs/account")[1]
     node.post("/services/create", {**service["Spec"], "Name": "plain"})
     assert node.json(f"/containers/{container(running(node, 'plain', 1)[0])}/json")["Mounts"] == []
+
+
+def test_each_task_gets_its_own_value_of_a_plugins_secret_and_no_log_has_it(node: Engine, sockets: Path) -> None:
+    """SWM-18: a plugin that hangs or fails concerns only the tasks that need its answer."""
+    mark, late = base64.b64encode(b"open-sesame-"), threading.Event()
+    failures = {
+        "denied": (b'HTTP/1.0 500 No\r\n\r\n{"Err": "sealed", "Value": "%s"}' % mark, "GetSecret: sealed"),
+        "status": (b'HTTP/1.0 500 No\r\n\r\n{"Value": "%s"}' % mark, "status 500"),
+        "garbled": (mark + b"\r\n\r\n", "no valid response"),
+        "empty": ({}, "must be larger than 0"),
+    }
+
+    def answer(request: dict) -> object:
+        if request["ServiceName"] in failures:
+            late.wait(60)
+            return failures[request["ServiceName"]][0]
+        return {"Value": (mark + base64.b64encode(request["TaskID"].encode())).decode(), "DoNotReuse": True}
+
+    for body in ({"Driver": {}}, {"Driver": {"Name": "safe"}, "Data": "eA=="}):
+        assert node.request("POST", "/secrets/create", {"Name": "token", **body})[0] == 400
+    node.cli("secret", "create", "--driver=safe", "--label=path=db", "token")
+    assert node.json("/secrets/token")["Spec"]["Driver"] == {"Name": "safe"}
+    create(node, "early", "--secret=token", "--restart-condition=none")
+    assert 'plugin "safe" not found' in error_of(node, "early")
+    with Stub("secretprovider", GetSecret=answer).serving(sockets / "safe.sock") as plugin:
+        for name in failures:
+            create(node, name, "--secret=token", "--restart-condition=none")
+        create(node, "web", "--secret=token", "--replicas=2", "--publish=mode=host,target=53,protocol=udp")
+        for task in running(node, "web", 2):
+            assert node.out("exec", container(task), "cat", "/run/secrets/token") == f"open-sesame-{task['ID']}"
+            request = next(each for each in plugin.asked("GetSecret") if each["TaskID"] == task["ID"])
+            assert (request["SecretLabels"], request["NodeID"]) == ({"path": "db"}, task["NodeID"])
+            assert request["ServiceEndpointSpec"] == {"Ports": [{"Protocol": 1, "TargetPort": 53, "PublishMode": 1}]}
+        late.set()
+        for name, (_, words) in failures.items():
+            assert words in error_of(node, name)
+    for file in (node.log, *node.data_root.glob("*.db*"), *node.data_root.glob("cluster/*.db*")):
+        assert not re.search(b"open-sesame|" + mark, file.read_bytes()), file
 
 
 def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> None:

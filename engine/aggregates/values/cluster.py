@@ -162,7 +162,7 @@ class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Driver(msgspec.Struct, frozen=True, kw_only=True):
-    """A named driver with options, which fills in the templates of secrets and configs."""
+    """A named driver with options. It fills in the templates of secrets and configs, or has the value of a secret."""
 
     name: str
     options: Mapping[str, str] = {}

@@ -12,8 +12,8 @@ from quart import Blueprint, Response
 from engine.aggregates import config, secret
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.names import NameKind, ReleaseName, ReserveName
-from engine.aggregates.task_file import FileKind, FileState
-from engine.aggregates.values.cluster import ID_BYTES, check_name, new_id
+from engine.aggregates.task_file import FileKind, FileState, Value
+from engine.aggregates.values.cluster import ID_BYTES, check_name, new_id, refused
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
@@ -107,17 +107,24 @@ def _routes(context: ApiContext, resource: _Resource[S]) -> Blueprint:
 async def _create(context: ApiContext, resource: _Resource[S], body: shapes.ContentBody) -> str:
     """Return the new id. It reads no view, so it does not wait for a read index."""
     manager, value = swarm_of(context).manager, body.value or b""
-    if resource.encrypted and body.driver is not None:
-        raise Rejected(Reason.NOT_IMPLEMENTED, "secret drivers: not supported by this engine (not implemented)")
+    driver = body.driver.stored if resource.encrypted and body.driver is not None else None
     check_name(body.name)
-    resource.kind.check_size(len(value))
+    stored: Value | None = None
+    if driver is None:
+        resource.kind.check_size(len(value))
+        stored = manager.seal(value) if resource.encrypted else value
+    elif not driver.name:
+        raise refused("InvalidArgument", "secret driver must have a name")
+    elif value:
+        raise refused("InvalidArgument", "when using secret driver secret data must be empty")
     create = resource.kind.create(
         id=new_id(context.entropy.token(ID_BYTES)),
         at=context.clock.now_ns(),
         name=body.name,
         labels=dict(body.labels or {}),
-        value=manager.seal(value) if resource.encrypted else value,
-        templating=body.template_driver,
+        value=stored,
+        driver=driver,
+        templating=body.templating.stored if body.templating is not None else None,
     )
     reserve = ReserveName(kind=resource.names, name=body.name, owner=create.id)
     await manager.execute(reserve, create, cause=cause_of(request))

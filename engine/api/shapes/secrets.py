@@ -19,6 +19,10 @@ class DriverBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     name: str = ""
     options: Mapping[str, str] | None = None
 
+    @property
+    def stored(self) -> Driver:
+        return Driver(name=self.name, options=dict(self.options or {}))
+
 
 class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """`SecretSpec` and `ConfigSpec`. data: base64."""
@@ -42,18 +46,13 @@ class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         except (binascii.Error, ValueError) as error:
             raise Rejected(Reason.INVALID, "invalid JSON: illegal base64 data") from error
 
-    @property
-    def template_driver(self) -> Driver | None:
-        given = self.templating
-        return Driver(name=given.name, options=dict(given.options or {})) if given is not None else None
-
 
 def file(state: FileState) -> dict[str, Any]:
     """A secret or a config. The response never contains an encrypted value."""
     spec: dict[str, Any] = {"Name": state.name, "Labels": dict(state.labels)}
     if isinstance(state.value, bytes):
         spec["Data"] = base64.b64encode(state.value).decode()
-    if state.templating is not None:
-        options = {"Options": dict(state.templating.options)} if state.templating.options else {}
-        spec["Templating"] = {"Name": state.templating.name, **options}
+    for field, driver in (("Driver", state.driver), ("Templating", state.templating)):
+        if driver is not None:
+            spec[field] = {"Name": driver.name, **({"Options": dict(driver.options)} if driver.options else {})}
     return {"ID": state.id, **meta(state.version, state.created_at, state.updated_at), "Spec": spec}

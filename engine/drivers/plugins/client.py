@@ -92,11 +92,12 @@ def decode(method: str, status: int, body: bytes, wanted: type[A]) -> A:
     if not text and wanted is Answer and status == 200:
         return wanted()
     fault = Fault.NOT_IMPLEMENTED if status == 404 else Fault.SYSTEM
+    quoted = f"status {status}" if wanted.IS_SECRET else text
     try:
         answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, wanted), wanted)
     except (msgspec.MsgspecError, RecursionError) as error:
-        kind, words = (PortError, f"invalid response: {error}") if status == 200 else (PluginRefused, text)
+        kind, words = (PortError, f"invalid response: {error}") if status == 200 else (PluginRefused, quoted)
         raise kind(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", fault=fault) from error
     if answer.refusal or status != 200:
-        raise PluginRefused(method, f"{method}: {(answer.refusal or text)[:MESSAGE_LENGTH_MAX]}", fault=fault)
+        raise PluginRefused(method, f"{method}: {(answer.refusal or quoted)[:MESSAGE_LENGTH_MAX]}", fault=fault)
     return answer

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol, TypeVar
+from typing import ClassVar, Protocol, TypeVar
 
 import msgspec
 
@@ -13,7 +13,7 @@ from engine.aggregates.values.descriptor import Descriptor
 from engine.errors import Fault, PortError
 
 NETWORK, IPAM, METRICS = "networkdriver", "ipamdriver", "metricscollector"
-AUTHORIZATION, VOLUME, LOG = "authz", "volumedriver", "logdriver"
+AUTHORIZATION, VOLUME, LOG, SECRET = "authz", "volumedriver", "logdriver", "secretprovider"
 """Kinds of plugins, in lower case as in `docker.volumedriver/1.0`."""
 SOCKETS, PIPES = "/run/docker/plugins", "/run/docker/logging"
 """Where a managed plugin sees the folders of its socket, and of the pipes with containers' output."""
@@ -22,6 +22,8 @@ SOCKETS, PIPES = "/run/docker/plugins", "/run/docker/logging"
 class Answer(msgspec.Struct, frozen=True, rename="pascal"):
     """What every response may have. Subclasses add the fields of a method."""
 
+    IS_SECRET: ClassVar[bool] = False
+    """Whether `PluginRefused` may quote nothing of the response but its `Err`."""
     err: str = ""
 
     @property

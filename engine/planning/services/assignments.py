@@ -1,6 +1,7 @@
 """Computes what each node must know from the cluster's views. Every manager computes the same at the same position.
 
-A node gets the specs, secrets and networks of its own tasks only, and only while those have not ended.
+A node gets the specs, secrets and networks of its own tasks only, and only while those have not ended. For the
+secret of a plugin, each task has an item of its own until it starts, which the dispatcher fills in.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from engine.aggregates.decider import Rejected
 from engine.aggregates.node import NodeState
 from engine.aggregates.service import ServiceState
 from engine.aggregates.swarm_network import SwarmNetworkState
-from engine.aggregates.task import TaskState, container_of
+from engine.aggregates.task import Phase, TaskState, container_of
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.data_path import DataPeer
 from engine.aggregates.values.ids import NetworkID, short
@@ -35,6 +36,7 @@ from engine.planning.services.items import (
     SpecItem,
     TaskItem,
     VolumeItem,
+    provided_key,
     spec_key,
 )
 from engine.planning.services.networks import data_address, data_version, other_addresses, tunnel_key, tunnel_version
@@ -76,6 +78,11 @@ class Assignments:
                 for reference in revision.spec.container.references:
                     if file := known.get(reference.id) or self._file(reference.id):
                         items[reference.id] = file
+            if task.seen.phase.rank < Phase.STARTING.rank and task.is_wanted:
+                for secret in service.revisions[task.revision].spec.container.secrets:
+                    if (state := views.secrets.get(secret.id)) and state.driver:
+                        key = provided_key(secret.id, task.id)
+                        items[key] = known.get(key) or FileItem(data=b"", is_awaited=True)
         for network_id in sorted(network_ids):
             items |= self._on_network.get(network_id, {})
         if network_ids or self._everywhere:

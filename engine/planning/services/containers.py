@@ -43,7 +43,7 @@ from engine.aggregates.values.service import (
     TaskID,
 )
 from engine.planning.containers import Request
-from engine.planning.services.items import Assigned, FileItem, NetworkItem
+from engine.planning.services.items import Assigned, FileItem, NetworkItem, provided_key
 from engine.planning.services.networks import NODE_NETWORKS
 from engine.planning.services.templates import TaskTemplates
 
@@ -57,9 +57,14 @@ def task_of(container: ContainerState) -> TaskID:
     return task_id if task_id and container_of(task_id) == container.container_id else TaskID("")
 
 
-def task_files(spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned) -> list[tuple[FileTarget, bytes]]:
+def task_files(
+    task_id: TaskID, spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned
+) -> list[tuple[FileTarget, bytes]]:
     """Return the secrets and configs, each with its absolute path as its name (CTR-48). Raises Rejected."""
-    items = {each.id: assigned.get(FileItem, each.id) for each in spec.container.references}
+    items = {
+        each.id: assigned.get(FileItem, each.id) or assigned.get(FileItem, provided_key(each.id, task_id))
+        for each in spec.container.references
+    }
     values = {key: item.data for key, item in items.items() if item is not None}
     files = []
     for reference in spec.container.references:
@@ -68,6 +73,8 @@ def task_files(spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned) 
             continue
         if item is None:
             raise Rejected(Reason.NOT_FOUND, f"{what} not found")
+        if item.error:
+            raise Rejected(Reason.UNAVAILABLE, f"{what}: {item.error}")
         if item.templating not in ("", "golang"):
             raise Rejected(Reason.INVALID, f"{what}: unrecognized template type {item.templating}")
         path = posixpath.join("/run/secrets" if reference.KIND == "secret" else "/", target.name)

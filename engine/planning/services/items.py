@@ -36,10 +36,13 @@ class SpecItem(_Item, frozen=True, kw_only=True):
 
 
 class FileItem(_Item, frozen=True, kw_only=True):
-    """Key: the id of a secret or config. templating: the name of its driver, or ""."""
+    """Key: the id of a secret or config, or `provided_key`. templating: the name of its driver, or "". is_awaited: the
+    secret's plugin has not answered yet. error: why it has given no value."""
 
     data: bytes
     templating: str = ""
+    is_awaited: bool = False
+    error: str = ""
 
 
 class VolumeItem(_Item, frozen=True, kw_only=True):
@@ -106,6 +109,11 @@ def spec_key(task: TaskState) -> str:
     return f"{task.service_id}@{task.revision}"
 
 
+def provided_key(secret_id: str, task_id: str) -> str:
+    """Return the key of the value that a secret's plugin gives to one task."""
+    return f"{secret_id}.{task_id}"
+
+
 class Assigned:
     """The items that a node has."""
 
@@ -122,3 +130,7 @@ class Assigned:
 
     def all(self, kind: type[ItemT]) -> dict[str, ItemT]:
         return {key: item for key, item in self.items.items() if isinstance(item, kind)}
+
+    def awaited(self) -> list[tuple[str, str]]:
+        """Return (secret id, task id) for each value that a plugin has still to give."""
+        return [key.partition(".")[::2] for key, item in self.all(FileItem).items() if item.is_awaited]

@@ -35,9 +35,10 @@ from engine.peers.task_frames import (
     VolumeReport,
 )
 from engine.planning.services.assignments import Assignments
-from engine.planning.services.items import AnyItem
+from engine.planning.services.items import AnyItem, Assigned, provided_key
 from engine.planning.services.specs import require
 from engine.projections.cluster import ClusterViews
+from engine.reactors.services.secret_plugins import SecretPlugins
 from engine.reactors.services.waiting import log_grows, until_first
 
 ITEMS_AT_ONCE = 16
@@ -59,11 +60,17 @@ GUESTS_MAX = 1024
 
 class Dispatcher:
     def __init__(
-        self, log: ClusterLog, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes], clock: Clock
+        self,
+        log: ClusterLog,
+        views: ClusterViews,
+        decrypt: Callable[[EncryptedValue], bytes],
+        clock: Clock,
+        secrets: SecretPlugins,
     ) -> None:
         self._log = log
         self._views = views
         self._clock = clock
+        self._secrets = secrets
         self._assignments = Assignments(views, decrypt)
         self._links: dict[NodeID, _NodeLink] = {}
         self._sent_away: set[NodeID] = set()
@@ -140,7 +147,7 @@ class Dispatcher:
             earlier.end()
         with ungrouped():
             async with trio.open_nursery() as nursery:
-                link = self._links[node_id] = _NodeLink(frames, node_id, nursery)
+                link = self._links[node_id] = _NodeLink(frames, node_id, nursery, self._secrets)
                 try:
                     link.assign(self._assignments.of(node_id, {}))
                     await self._receive(link)
@@ -221,11 +228,12 @@ class _NodeLink:
     """items: its newest assignments. A manager has thousands of links, so a task that sends exists only while there is
     something to send."""
 
-    def __init__(self, frames: Frames, node_id: NodeID, nursery: trio.Nursery) -> None:
+    def __init__(self, frames: Frames, node_id: NodeID, nursery: trio.Nursery, secrets: SecretPlugins) -> None:
         self.items: dict[str, AnyItem] = {}
         self.frames = frames
         self.node_id = node_id
         self._nursery = nursery
+        self._secrets = secrets
         self._sent: dict[str, AnyItem] | None = None
         self._mail: list[ToNode] = []
         self._is_sending = False
@@ -234,8 +242,16 @@ class _NodeLink:
         self._nursery.cancel_scope.cancel()
 
     def assign(self, items: dict[str, AnyItem]) -> None:
+        for secret_id, task_id in Assigned(items).awaited():
+            if provided_key(secret_id, task_id) not in self.items and not self._nursery.cancel_scope.cancel_called:
+                self._nursery.start_soon(self._provide, secret_id, task_id, name="secret")
         self.items = items
         self._begin_sending()
+
+    async def _provide(self, secret_id: str, task_id: str) -> None:
+        item = await self._secrets.fetch(secret_id, task_id)
+        if (key := provided_key(secret_id, task_id)) in self.items:
+            self.assign({**self.items, key: item})
 
     def post(self, message: ToNode) -> None:
         """Messages that a node does not take in time are dropped."""

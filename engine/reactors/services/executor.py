@@ -78,6 +78,7 @@ class Executor:
         self._assigned: Assigned | None = None
         self._preparing: dict[TaskID, trio.CancelScope] = {}
         self._rejections: dict[TaskID, str] = {}
+        self._lacking_secrets: set[str] = set()
         self._pulls: dict[str, _Pull] = {}
         self._plugins = PluginTasks(support.plugins)
         self._listeners = Ipv6Listeners(context, works, self.look_at)
@@ -87,6 +88,8 @@ class Executor:
         before, self._assigned = self._assigned, assigned
         tasks, earlier = assigned.all(TaskItem), before.all(TaskItem) if before is not None else {}
         changed = {key for key in tasks.keys() | earlier.keys() if tasks.get(key) != earlier.get(key)}
+        waited, self._lacking_secrets = self._lacking_secrets, {task_id for _, task_id in assigned.awaited()}
+        changed |= waited - self._lacking_secrets
         if before is None:
             changed |= local_tasks(self._context)
         elif assigned.cluster.has_ipv6 and not before.cluster.has_ipv6:
@@ -138,7 +141,7 @@ class Executor:
                 await _stop(self._context, task_id)
         elif seen.phase.is_end:
             self._files.discard(task_id)
-        elif not is_over and not container.starting:
+        elif not is_over and not container.starting and task_id not in self._lacking_secrets:
             try:
                 with self._preparing.setdefault(task_id, trio.CancelScope()):
                     await self._advance(task, assigned, exists=seen.has_container)
@@ -192,7 +195,7 @@ class Executor:
                 target.name: self._files.write(
                     task.id, str(number), data, uid=int(target.uid or 0), gid=int(target.gid or 0), mode=target.mode
                 )
-                for number, (target, data) in enumerate(task_files(spec, templates, assigned))
+                for number, (target, data) in enumerate(task_files(task.id, spec, templates, assigned))
             }
             if not exists:
                 request = container_request(

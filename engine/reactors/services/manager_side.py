@@ -19,6 +19,7 @@ from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.services.dispatcher import Dispatcher
 from engine.reactors.services.log_broker import LogBroker
+from engine.reactors.services.secret_plugins import SecretPlugins
 from engine.reactors.services.volume_controller import VolumeController
 
 if TYPE_CHECKING:
@@ -53,7 +54,8 @@ class ManagerServices:
         self._manager = manager
         self._others = RemoteManagers(context, manager.identity)
         self._nursery: trio.Nursery
-        self.dispatcher = Dispatcher(manager.log, manager.views, manager.open, context.clock)
+        secrets = SecretPlugins(context.ports.plugins, manager.views)
+        self.dispatcher = Dispatcher(manager.log, manager.views, manager.open, context.clock, secrets)
         self.volumes = VolumeController(manager, context.ports.swarm().storage)
         self.logs = LogBroker(manager, self.dispatcher)
 
