@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from engine.aggregates import exec as x
-from engine.aggregates import network, transfer, volume
+from engine.aggregates import grants, network, transfer, volume
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.task import Phase, TaskRemoved, TaskReported
@@ -31,7 +31,7 @@ def is_notable(recorded: Recorded) -> bool:
             return not recorded.cause.actor.startswith("reactor:")
         case c.ContainerHealthReported(failing_streak=streak):
             return streak <= _PROBES_MAX
-        case x.ExecCreated() | x.ExecExited():
+        case x.ExecCreated() | x.ExecExited() | grants.AnswerLost():
             return True
         case TaskReported(seen=seen):
             return seen.phase in (Phase.PENDING, Phase.RUNNING)

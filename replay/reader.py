@@ -46,6 +46,12 @@ class UnknownEvent(Event, frozen=True, kw_only=True):
     payload: dict[str, Any]
 
 
+def streams_of(stream: str) -> tuple[str, ...]:
+    """Return all streams of an object. A network has a second one, for what plugins keep for it."""
+    kind, _, key = stream.partition(":")
+    return (stream, f"grants:{key}") if kind in ("network", "swarm_network") else (stream,)
+
+
 def name_of(event: Event) -> str:
     """The stored name."""
     return event.stored_name if isinstance(event, UnknownEvent) else event.NAME
@@ -109,8 +115,8 @@ class LogReader:
         if kinds is not None:
             rows = (row for row in rows if row[1].partition(":")[0] in kinds)
         if mentioning:
-            key = mentioning.partition(":")[2].encode()
-            rows = (row for row in rows if row[1] == mentioning or key in row[4])
+            key, own = mentioning.partition(":")[2].encode(), streams_of(mentioning)
+            rows = (row for row in rows if row[1] in own or key in row[4])
         yield from map(self._recorded, rows)
 
     def rows(self, *, after: int, upto: int) -> Iterator[Row]:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Recorded
 from replay.brief import is_notable
-from replay.reader import LogReader, UnknownEvent, name_of
+from replay.reader import LogReader, UnknownEvent, name_of, streams_of
 
 SAME_REQUEST = 100
 
@@ -44,7 +44,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
 
 def concerns(recorded: Recorded, stream: str) -> bool:
     """Return whether an event is of a stream or contains its key."""
-    if recorded.stream == stream:
+    if recorded.stream in streams_of(stream):
         return True
     kind, _, key = stream.partition(":")
     if kind == "volume":

@@ -187,6 +187,12 @@ def _of_plugins(event: Event) -> str:
             return f"subnet {', '.join(pool.subnet for pool in event.pools)} given by its plugin"
         case network.EndpointAssigned():
             return f"plugins joined container {short(event.endpoint.container_id)} with {_joined(event.endpoint)}"
+        case grants.GrantRequested(grant=grant):
+            return f"plugin {grant.plugin} asked for {grant.kind.value} {grant.address or grant.subnet}".strip()
+        case grants.GrantWithdrawn(grant=grant):
+            return f"address {grant.address} is due for release"
+        case grants.AnswerLost(grant=grant):
+            return f"plugin {grant.plugin} may keep one {grant.kind.value} for nobody: its answer was lost"
         case grants.GrantRecorded(grant=grant) | grants.GrantReleased(grant=grant):
             what = f"{grant.kind.value} {grant.address or grant.subnet or short(grant.endpoint_id)}".strip()
             if isinstance(event, grants.GrantRecorded):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from engine.aggregates import cluster_volume, service, swarm_network, task
-from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, NAME, NODE, SECRET
+from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, GRANTS, NAME, NODE, SECRET
 from engine.aggregates.decider import Decider
 
 CLUSTER_VOLUME = cluster_volume.DECIDER
@@ -17,6 +17,7 @@ CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
     CLUSTER,
     CLUSTER_VOLUME,
     CONFIG,
+    GRANTS,
     NAME,
     NODE,
     SECRET,

@@ -69,9 +69,14 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return self.driver_facts or DOCKERS.get(self.driver) or NetworkDriver(name=self.driver)
 
     @property
+    def node_ipam(self) -> str:
+        """The IPAM driver that a node uses. On a network that spans nodes, it only checks what the leader has given."""
+        return DEFAULT_IPAM if self.driver_record.spans_nodes else self.ipam_driver
+
+    @property
     def ipam_plugin(self) -> str:
-        """The plugin that gives the addresses, or ""."""
-        return "" if self.config_only or self.ipam_driver in (DEFAULT_IPAM, NULL_IPAM) else self.ipam_driver
+        """The plugin that a node asks for addresses, or ""."""
+        return "" if self.config_only or self.node_ipam in (DEFAULT_IPAM, NULL_IPAM) else self.ipam_driver
 
     @property
     def has_plugins(self) -> bool:
@@ -395,7 +400,7 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         container_id=command.container_id,
         dns_names=command.dns_names,
     )
-    for six, pools in by_family(state.settings.pools) if state.settings.ipam_driver == DEFAULT_IPAM else ():
+    for six, pools in by_family(state.settings.pools) if state.settings.node_ipam == DEFAULT_IPAM else ():
         if six and not command.ipv6:
             continue
         wanted = command.ipv6_address if six else command.address

@@ -17,6 +17,7 @@ from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
 from engine.aggregates.network import NetworkSettings
 from engine.aggregates.values.cluster import NodeID, refused
 from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network_drivers import DEFAULT_IPAM
 from engine.aggregates.values.subnet import Pool
 
 
@@ -50,6 +51,13 @@ class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
     vni: int = 0
 
 
+class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
+    """The answer of the IPAM plugin. options: what the driver adds, if it is a plugin too."""
+
+    pools: tuple[Pool, ...]
+    options: Mapping[str, str] = {}
+
+
 class ReportGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
     """A node has this container on the network. Does nothing if it is another node's."""
 
@@ -74,7 +82,9 @@ class ReleaseGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class RemoveSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReleaseName` for each of `unique_names`."""
+    """In one transaction with `ReleaseName` for each of `unique_names`. error: why it has got no pools."""
+
+    error: str = ""
 
 
 class SwarmNetworkCreated(Event, frozen=True, kw_only=True):
@@ -82,6 +92,12 @@ class SwarmNetworkCreated(Event, frozen=True, kw_only=True):
     at: int
     settings: NetworkSettings
     vni: int = 0
+
+
+class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "swarm_network.pools_assigned"
+    pools: tuple[Pool, ...]
+    options: Mapping[str, str] = {}
 
 
 class GuestChanged(Event, frozen=True, kw_only=True):
@@ -95,9 +111,10 @@ class GuestChanged(Event, frozen=True, kw_only=True):
 class SwarmNetworkRemoved(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "swarm_network.removed"
     name: str
+    error: str = ""
 
 
-SwarmNetworkEvent = SwarmNetworkCreated | GuestChanged | SwarmNetworkRemoved
+SwarmNetworkEvent = SwarmNetworkCreated | SwarmPoolsAssigned | GuestChanged | SwarmNetworkRemoved
 
 
 class SwarmNetworkStatus(enum.Enum):
@@ -109,13 +126,15 @@ class SwarmNetworkStatus(enum.Enum):
 _N = SwarmNetworkStatus
 TRANSITIONS: dict[tuple[SwarmNetworkStatus, type[Event]], tuple[SwarmNetworkStatus, str]] = {
     (_N.ABSENT, SwarmNetworkCreated): (_N.PRESENT, "user"),
+    (_N.PRESENT, SwarmPoolsAssigned): (_N.PRESENT, "leader"),
     (_N.PRESENT, GuestChanged): (_N.PRESENT, "node or leader"),
-    (_N.PRESENT, SwarmNetworkRemoved): (_N.REMOVED, "user"),
+    (_N.PRESENT, SwarmNetworkRemoved): (_N.REMOVED, "user or leader"),
 }
 
 
 class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
-    """guests: by the id of their container."""
+    """guests: by the id of their container. awaits_pools: its IPAM plugin has not answered yet, and the settings have
+    the pools that the user asked for. error: why the leader has removed it."""
 
     id: NetworkID
     status: SwarmNetworkStatus = SwarmNetworkStatus.ABSENT
@@ -123,6 +142,8 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
     settings: NetworkSettings = NetworkSettings(name="", driver="")
     vni: int = 0
     guests: Mapping[str, Guest] = {}
+    awaits_pools: bool = False
+    error: str = ""
 
     @property
     def name(self) -> str:
@@ -140,7 +161,12 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def pools(self) -> tuple[Pool, ...]:
         """Those from which the leader allocates addresses."""
-        return self.settings.pools if self.vni else ()
+        return self.settings.pools if self.vni and not self.awaits_pools else ()
+
+    @property
+    def ipam_plugin(self) -> str:
+        """The plugin that the leader asks for addresses, or ""."""
+        return self.settings.ipam_driver if self.vni and self.settings.ipam_driver != DEFAULT_IPAM else ""
 
 
 def unique_names(network: SwarmNetworkState | CreateSwarmNetwork) -> tuple[str, ...]:
@@ -155,17 +181,23 @@ def evolve(state: SwarmNetworkState, event: SwarmNetworkEvent) -> SwarmNetworkSt
     state = replace(state, status=row[0])
     match event:
         case SwarmNetworkCreated():
-            return replace(state, created_at=event.at, settings=event.settings, vni=event.vni)
+            state = replace(state, created_at=event.at, settings=event.settings, vni=event.vni)
+            return replace(state, awaits_pools=bool(state.ipam_plugin))
+        case SwarmPoolsAssigned():
+            settings = replace(state.settings, pools=event.pools, options={**state.settings.options, **event.options})
+            return replace(state, settings=settings, awaits_pools=False)
         case GuestChanged():
             guests = {**state.guests, event.container_id: event.guest}
             return replace(state, guests={key: guest for key, guest in guests.items() if guest is not None})
         case SwarmNetworkRemoved():
-            return state
+            return replace(state, awaits_pools=False, error=event.error)
         case _:
             assert_never(event)
 
 
-SwarmNetworkCommands = CreateSwarmNetwork | ReportGuest | AllocateGuest | ReleaseGuest | RemoveSwarmNetwork
+SwarmNetworkCommands = (
+    CreateSwarmNetwork | AssignSwarmPools | ReportGuest | AllocateGuest | ReleaseGuest | RemoveSwarmNetwork
+)
 
 
 def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Event, ...]:
@@ -175,9 +207,11 @@ def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Eve
         raise Rejected(Reason.NOT_FOUND, f"network {state.id} not found")
     if isinstance(command, RemoveSwarmNetwork):
         for container_id, guest in state.guests.items():
-            if guest.names:
+            if guest.names and not state.awaits_pools:
                 raise refused("FailedPrecondition", f"network {state.id} is in use by container {container_id}")
-        return (SwarmNetworkRemoved(name=state.name),)
+        return (SwarmNetworkRemoved(name=state.name, error=command.error),)
+    if isinstance(command, AssignSwarmPools):
+        return (SwarmPoolsAssigned(pools=command.pools, options=command.options),) if state.awaits_pools else ()
     if not state.settings.attachable:
         words = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
         raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {words}")

@@ -20,7 +20,7 @@ from engine.aggregates.values.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAY
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.links import parse_link
-from engine.aggregates.values.network_drivers import BRIDGE, DEFAULT_IPAM, HOST, NULL_IPAM, Available
+from engine.aggregates.values.network_drivers import BRIDGE, HOST, NULL_IPAM, Available
 from engine.aggregates.values.subnet import (
     AddressPool,
     Pool,
@@ -68,8 +68,8 @@ def check_drivers(body: CreateNetworkBody, available: Available) -> None:
         raise Rejected(Reason.INVALID, f"ipv4 pool is empty: the driver {driver} needs addresses")
     if ipam == NULL_IPAM and body.ipam is not None and body.ipam.config:
         raise Rejected(Reason.INVALID, "null ipam driver does not handle specific address pool requests")
-    if ipam != DEFAULT_IPAM and drivers[driver].spans_nodes:
-        raise Rejected(Reason.NOT_IMPLEMENTED, "IPAM drivers for networks that span nodes are not implemented")
+    if ipam == NULL_IPAM and drivers[driver].spans_nodes:
+        raise Rejected(Reason.INVALID, "error during lookup of plugin null: a network that spans nodes needs addresses")
 
 
 def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:

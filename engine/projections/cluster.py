@@ -10,11 +10,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from engine.aggregates import cluster, cluster_volume, config, node, secret, service, swarm_network
+from engine.aggregates import cluster, cluster_volume, config, grants, node, secret, service, swarm_network
 from engine.aggregates.cluster import ClusterState
 from engine.aggregates.cluster_volume import ClusterVolumeState
 from engine.aggregates.config import ConfigState
 from engine.aggregates.decider import Decider, Reason, Rejected
+from engine.aggregates.grants import GrantsState
 from engine.aggregates.node import NodeState
 from engine.aggregates.secret import SecretState
 from engine.aggregates.service import ServiceState
@@ -69,6 +70,7 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
     tasks: TaskIndex
     networks: Named[SwarmNetworkState]
     volumes: Named[ClusterVolumeState]
+    grants: States[GrantsState]
 
     @classmethod
     def empty(cls) -> ClusterViews:
@@ -77,6 +79,7 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
             nodes=Named(node.DECIDER, NodeState, lambda state: state.name),
             secrets=Named(secret.DECIDER, SecretState, lambda state: state.name),
             services=Named(service.DECIDER, ServiceState, lambda state: state.name),
+            grants=States(grants.DECIDER, GrantsState),
             tasks=TaskIndex(),
             networks=Named(swarm_network.DECIDER, SwarmNetworkState, lambda state: state.name),
             volumes=Named(cluster_volume.DECIDER, ClusterVolumeState, lambda state: state.name),
@@ -93,6 +96,7 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
             self.tasks,
             self.networks,
             self.volumes,
+            self.grants,
         )
 
     def check_unreferenced(self, kind: str, object_id: str, name: str) -> None:

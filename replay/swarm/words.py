@@ -80,6 +80,10 @@ def _of_services(event: Event) -> str:
             return event.progress.message
         case swarm_network.SwarmNetworkCreated():
             return f"created with driver {event.settings.driver}"
+        case swarm_network.SwarmPoolsAssigned():
+            return f"subnet {', '.join(pool.subnet for pool in event.pools)} given by its plugin"
+        case swarm_network.SwarmNetworkRemoved() if event.error:
+            return f"removed, because it got no pools: {event.error}"
         case task.TaskCreated():
             return f"created: {event.origin.reason}"
         case task.TaskAssigned():

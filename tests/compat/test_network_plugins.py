@@ -10,8 +10,10 @@ import pytest
 
 from tests.compat.conftest import clear
 from tests.compat.test_plugins import refusal
+from tests.compat.test_services import error_of
 from tests.support.engine import Engine, running_engine
 from tests.support.network_plugin import Wire
+from tests.support.services import container, create, running
 
 pytestmark = pytest.mark.root
 CREATE = ("network", "create", "-d", "wire", "--ipam-driver=wire", "net")
@@ -28,6 +30,7 @@ def address() -> Iterator[Path]:
 @pytest.fixture(scope="module")
 def module_engine(address: Path) -> Iterator[Engine]:
     with running_engine(f"--plugin-dir={address.parent}") as engine:
+        engine.add_uplink()
         yield engine
 
 
@@ -119,6 +122,23 @@ def test_a_crash_during_a_call_is_made_good(engine: Engine, wire: Wire) -> None:
     crashing("Leave", "kill", "web")
 
 
+def test_an_address_whose_answer_is_lost_is_released_or_reported(engine: Engine, wire: Wire) -> None:
+    """NET-39: only an address that the user has chosen can be named to the plugin, and never another container's."""
+    engine.cli("network", "create", "--ipam-driver=wire", "net")
+    killed = wire.kill_engine_after("RequestAddress")
+    engine.cli(*WEB, "--ip=10.77.0.7", *SERVE, check=False)
+    assert killed.wait(60)
+    engine.start()
+    engine.wait_for(lambda: engine.json("/containers/web/json")["State"]["Running"])
+    ordinary, kept = wire.methods["RequestAddress"], set(wire.kept)
+    wire.methods["RequestAddress"] = lambda request: ordinary(request) and b""
+    for flags in (["--ip=10.77.0.7"], ["--ip=10.77.0.8"], []):
+        refusal(engine, "run", "--network=net", *flags, "busybox")
+    wire.kept.remove(("address", "10.77.0.101"))
+    assert wire.kept == kept
+    assert engine.replay("log", "net").stdout.count("may keep one address for nobody") == 1
+
+
 def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: Wire, address: Path) -> None:
     """The plugin forgets its addresses, and a container and a network end without it."""
     engine.cli("network", "create", "--ipam-driver=wire", "net")
@@ -143,11 +163,14 @@ def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: W
 
 def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire: Wire) -> None:
     """NET-39."""
-    engine.add_uplink()
     engine.cli("swarm", "init", "--advertise-addr=192.0.2.2")
     try:
-        for scope, flags in (("local", ("--scope=swarm", "--ipam-driver=wire")), ("global", ())):
-            wire.methods["GetCapabilities"] = lambda _: {"Scope": scope}
+        for scope, flags in (
+            ("local", ("--scope=swarm", "--ipam-driver=wire")),
+            ("global", ()),
+            ("both", ("--ipam-driver=wire", "--subnet=10.79.0.0/24")),
+        ):
+            wire.methods["GetCapabilities"] = lambda _: {"Scope": scope.replace("both", "global")}
             wire.methods |= {"AllocateNetwork": lambda _: {"Options": {"vlan": "7"}}, "FreeNetwork": lambda _: {}}
             made = engine.out("network", "create", "-d", "wire", "--attachable", *flags, scope)
             service = ("--no-resolve-image", "--stop-signal=KILL", f"--name={scope}", f"--network={scope}")
@@ -155,8 +178,51 @@ def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire
             ask = f"for i in $(seq 200); do timeout 2 wget -qO- {scope}/passwd && break; sleep 0.2; done"
             assert "root" in engine.out("run", "--rm", f"--network={scope}", "busybox", "sh", "-c", ask)
         assert wire.asked("CreateNetwork")[-1]["Options"]["com.docker.network.generic"] == {"vlan": "7"}
-        engine.cli("service", "rm", "global")
-        engine.wait_for(lambda: engine.request("DELETE", "/networks/global")[0] == 204, 60)
+        engine.cli("service", "rm", "both")
+        engine.wait_for(lambda: engine.request("DELETE", "/networks/both")[0] == 204, 60)
         assert wire.asked("FreeNetwork") == [{"NetworkID": made}]
+        assert wire.asked("AllocateNetwork")[-1]["IPv4Data"][0]["Gateway"] == "10.79.0.100/24"
+        engine.wait_for(lambda: ("pool", "10.79.0.0/24") not in wire.kept)
+    finally:
+        engine.cli("swarm", "leave", "--force")
+
+
+def test_the_leader_gets_the_addresses_of_an_overlay_from_a_plugin(engine: Engine, wire: Wire) -> None:
+    """NET-39: also from one that refuses, gives an address twice, or has forgotten everything."""
+    overlay = ("network", "create", "-d", "overlay", "--attachable", "--ipam-driver=wire", "--ipam-opt=zone=a")
+    engine.cli("swarm", "init", "--advertise-addr=192.0.2.2")
+    try:
+        assert "overlaps" in refusal(engine, *overlay, "--subnet=10.0.0.0/16", "net")
+        engine.cli(*overlay, "--subnet=10.77.0.0/24", "net")
+        assert wire.asked("RequestPool")[-1]["AddressSpace"] == "all"
+        ordinary, wire.methods["RequestAddress"] = (
+            wire.methods["RequestAddress"],
+            lambda _: {"Address": "10.77.0.100/24"},
+        )
+        create(engine, "web", "--network=net", "--stop-signal=KILL")
+        engine.wait_for(lambda: "plugin wire: Address already in use" in error_of(engine, "web"))
+        wire.methods["RequestAddress"] = ordinary
+        assert "10.77.0.102/24" in engine.out("exec", container(running(engine, "web", 1)[0]), "ip", "address")
+        assert engine.json("/services/web")["Endpoint"]["VirtualIPs"][0]["Addr"] == "10.77.0.101/24"
+        assert wire.asked("RequestAddress")[-1]["Options"]["zone"] == "a"
+        kept = set(wire.kept)
+        assert ("address", "10.77.0.100") in kept
+
+        engine.kill()
+        wire.kept.clear()
+        engine.start()
+        engine.wait_for(lambda: wire.kept == kept, 60)
+        guest = ("run", "--rm", "--network=net", "--ip=10.77.0.7", "busybox", "sh", "-c")
+        assert "10.77.0.7" in engine.out(
+            *guest, "for i in $(seq 200); do timeout 2 wget -qO- web && break; sleep 0.2; done"
+        )
+        engine.wait_for(lambda: wire.kept == kept)
+        wire.methods["RequestAddress"] = lambda _: {"Error": "sold out"}
+        assert "sold out" in refusal(engine, *guest, "true")
+        engine.cli("service", "rm", "web")
+        engine.wait_for(lambda: len(wire.kept) == 2)
+        engine.cli("network", "rm", "net")
+        engine.wait_for(lambda: not wire.kept)
+        assert "Traceback" not in engine.log.read_text(), engine.last_words()
     finally:
         engine.cli("swarm", "leave", "--force")

@@ -21,7 +21,7 @@ class Wire(Stub):
             "NetworkDriver",
             "IpamDriver",
             GetCapabilities=lambda _: {"Scope": "local", "RequiresMACAddress": True, "RequiresRequestReplay": True},
-            GetDefaultAddressSpaces=lambda _: {"LocalDefaultAddressSpace": "here"},
+            GetDefaultAddressSpaces=lambda _: {"LocalDefaultAddressSpace": "here", "GlobalDefaultAddressSpace": "all"},
             RequestPool=self._request_pool,
             ReleasePool=lambda it: self._drop("pool", self.pools.pop(it["PoolID"], "")),
             RequestAddress=self._request_address,

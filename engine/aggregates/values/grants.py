@@ -17,7 +17,8 @@ class GrantKind(enum.Enum):
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """endpoint_id: "" if it belongs to the network itself. subnet: of a pool, and of an address's pool."""
+    """endpoint_id: "" if it belongs to the network itself; in the cluster's log, the id of a task, service or guest.
+    subnet: of a pool, and of an address's pool."""
 
     plugin: str
     kind: GrantKind

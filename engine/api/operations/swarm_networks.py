@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 
 import trio
@@ -14,7 +13,7 @@ from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStat
 from engine.aggregates.swarm_network import CreateSwarmNetwork, SwarmNetworkState
 from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network_drivers import DEFAULT_IPAM, GATEWAY_NETWORK
 from engine.api.context import ApiContext, SwarmManager
 from engine.drivers.ports.drivers import network_drivers
 from engine.errors import PortError
@@ -26,6 +25,7 @@ from engine.planning.services.networks import NODE_NETWORKS, create_swarm_networ
 logger = logging.getLogger("ishmael.plugins")
 ATTEMPTS = 20
 REPORTS_S = 2.0
+POOLS_S = 120.0
 
 
 class SwarmNetworks:
@@ -93,16 +93,28 @@ class SwarmNetworks:
         for _ in range(ATTEMPTS):
             *names, create = create_swarm_network(self._views, body, network_id, context.clock.now_ns(), plugin)
             assert isinstance(create, CreateSwarmNetwork)
-            if plugin is not None:
+            if plugin is not None and body.ipam_driver == DEFAULT_IPAM:
                 settings, port = create.settings, context.ports.network_plugins()
                 options = await port.allocate_network(plugin.name, network_id, settings.pools, settings.options)
                 create = replace(create, settings=replace(settings, options={**settings.options, **options}))
-            with contextlib.suppress(Rejected):  # See `unique_names`.
+            try:
                 await self._manager.execute(*names, create, cause=cause)
+            except Rejected:  # See `unique_names`.
+                await self._free(network_id, create.settings)
+                await self._manager.refresh()
+            else:
+                await self._until_usable(network_id)
                 return network_id
-            await self._free(network_id, create.settings)
-            await self._manager.refresh()
         raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
+
+    async def _until_usable(self, network_id: NetworkID) -> None:
+        """Wait until the leader has asked the network's IPAM plugin, if it has one."""
+        with trio.move_on_after(POOLS_S):
+            state = await self._manager.until(SWARM_NETWORK, network_id, lambda now: now.name and not now.awaits_pools)
+            if state.error:
+                raise PortError("create network", state.error)
+            return
+        raise Rejected(Reason.UNAVAILABLE, f"network {network_id} still waits for its IPAM plugin")
 
     def is_unused(self, network_id: str) -> bool:
         """Whether `prune` removes the network."""

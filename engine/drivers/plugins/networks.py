@@ -93,6 +93,7 @@ class _IpamAnswer(Answer, frozen=True):
     requires_mac_address: bool = False
     requires_request_replay: bool = False
     local_default_address_space: str = ""
+    global_default_address_space: str = ""
     pool_id: _Word = ""
     pool: _Address = ""
     address: _Address = ""
@@ -120,14 +121,14 @@ class RemoteNetworks:
         skipped = tuple(version for version, skip in ((4, check.skip_ipv4), (6, check.skip_ipv6)) if skip)
         return NetworkDriver(name=name, scope=found.scope, own_mac=False, is_plugin=True, no_gateway=skipped)
 
-    async def ipam_driver(self, name: str) -> IpamDriver:
+    async def ipam_driver(self, name: str, *, is_global: bool = False) -> IpamDriver:
         found = _IpamAnswer()
         with contextlib.suppress(PluginRefused):
             found = await self._call(name, "IpamDriver.GetCapabilities", None, _IpamAnswer)
         spaces = await self._call(name, "IpamDriver.GetDefaultAddressSpaces", None, _IpamAnswer)
         return IpamDriver(
             name=name,
-            address_space=spaces.local_default_address_space,
+            address_space=spaces.global_default_address_space if is_global else spaces.local_default_address_space,
             needs_mac=found.requires_mac_address,
             needs_replay=found.requires_request_replay,
         )

@@ -45,7 +45,9 @@ class NetworkPlugins(Protocol):
         """Return a plugin's record for a network with these options."""
         ...
 
-    async def ipam_driver(self, name: str) -> IpamDriver: ...
+    async def ipam_driver(self, name: str, *, is_global: bool = False) -> IpamDriver:
+        """is_global: with the address space for networks that span nodes."""
+        ...
 
     async def request_pool(self, ipam: IpamDriver, wanted: Pool, options: Options, *, six: bool) -> tuple[str, Pool]:
         """Return the pool's id, and its subnet with the gateway that the plugin names, if any. The plugin chooses the

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import ipaddress
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Reason, Rejected
+from engine.aggregates.grants import WithdrawGrant
 from engine.aggregates.node import NumberNode
 from engine.aggregates.service import AllocateService, ServiceState
 from engine.aggregates.swarm_network import AllocateGuest, Guest, ReleaseGuest, SwarmNetworkState
@@ -19,14 +20,14 @@ from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.service import PortConfig
 from engine.aggregates.values.subnet import (
     Pool,
-    by_family,
     mac_address,
     next_in_pools,
     parse_mac_address,
     pool_of,
 )
-from engine.planning.services.draft import Draft
+from engine.planning.services.draft import STEP_COMMANDS, Draft
 from engine.planning.services.networks import NODE_NETWORKS
+from engine.planning.services.plugin_addresses import AddressPending, Demand, PluginAddresses, demands_of
 from engine.projections.cluster import ClusterViews
 
 DYNAMIC_PORTS = range(30000, 32768)
@@ -39,32 +40,42 @@ class AddressBook:
     def __init__(self, views: ClusterViews) -> None:
         self._views = views
         self._taken: dict[str, set[str]] = {}
+        self._of_plugins: dict[str, PluginAddresses] = {}
         self._cursors: dict[str, str] = {}
 
-    def take(self, network_ids: Iterable[str], wanted: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
-        """Return addresses on those of the networks that span nodes. Raises Rejected."""
-        found = {}
-        for network_id in network_ids:
-            network = None if network_id in NODE_NETWORKS else self._views.networks.find(network_id)
-            if network is not None and network.pools:
-                found[network_id] = tuple(self._next(network, pools, wanted) for _, pools in by_family(network.pools))
+    def take(self, owner: str, network_ids: Iterable[str], wanted: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
+        """Return addresses for a task, service or guest on those of the networks that span nodes. Raises Rejected."""
+        found: dict[str, tuple[str, ...]] = {}
+        for network in (self._views.networks.find(key) for key in network_ids if key not in NODE_NETWORKS):
+            if network.awaits_pools:
+                words = f"network {network.name}: waiting for a pool from plugin {network.ipam_plugin}"
+                raise AddressPending(Reason.UNAVAILABLE, words)
+            if network.pools:
+                found[network.id] = tuple(self._next(network, demand) for demand in demands_of(owner, network, wanted))
         return found
 
-    def _next(self, network: SwarmNetworkState, pools: Sequence[Pool], wanted: Sequence[str]) -> str:
-        """pools: of one family."""
+    def _next(self, network: SwarmNetworkState, demand: Demand) -> str:
         if network.id not in self._taken:
             self._taken[network.id] = taken_addresses(self._views, network)
-        chosen = next((address for address in wanted if (":" in address) == (":" in pools[0].subnet)), "")
-        if "%" in chosen:  # Python accepts the zone of an IPv6 address, and the kernels of the other nodes do not.
-            raise Rejected(Reason.INVALID, f"network {network.name}: invalid IPv6 address: {chosen}")
+            self._of_plugins[network.id] = PluginAddresses(self._views, network)
+        taken = self._taken[network.id]
+        chosen = self._of_plugins[network.id].granted(demand) if network.ipam_plugin else demand.wanted
         try:
-            pool, address = next_in_pools(pools, self._taken[network.id], chosen, self._cursors)
+            pool, address = free_address(demand.pools, taken, chosen, self._cursors)
         except Rejected as error:
-            subnets = ", ".join(each.subnet for each in pools)
-            raise Rejected(error.reason, f"network {network.name} ({subnets}): {error.message}") from error
-        self._taken[network.id].add(address)
+            raise Rejected(error.reason, f"network {network.name} ({demand.subnets}): {error.message}") from error
+        taken.add(address)
         self._cursors[pool.subnet] = address
         return address
+
+
+def free_address(
+    pools: Sequence[Pool], taken: Collection[str], chosen: str, cursors: Mapping[str, str]
+) -> tuple[Pool, str]:
+    """Like `next_in_pools`, for a choice that has come from another node. Raises Rejected."""
+    if "%" in chosen:  # Python accepts the zone of an IPv6 address, and the kernels of the other nodes do not.
+        raise Rejected(Reason.INVALID, f"invalid IPv6 address: {chosen}")
+    return next_in_pools(pools, taken, chosen, cursors)
 
 
 def taken_addresses(views: ClusterViews, network: SwarmNetworkState) -> set[str]:
@@ -82,7 +93,7 @@ def allocate_endpoint(draft: Draft, book: AddressBook) -> None:
     if spec.endpoint.mode == "vip":
         used = {*spec.network_ids, *(key for task in draft.tasks if task.occupies for key in task.addresses)}
         vips = {key: addresses for key, addresses in service.vips.items() if key in used}
-        vips |= book.take(key for key in spec.network_ids if key not in vips)
+        vips |= book.take(service.id, (key for key in spec.network_ids if key not in vips))
     draft.change(AllocateService(service_id=service.id, ports=_ports(draft.views, service), vips=vips))
 
 
@@ -134,9 +145,11 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
             try:
                 if guest.mac_address:
                     _check_mac_address(network, guest, macs)
-                addresses = book.take([network.id], guest.wanted)[network.id]
+                addresses = book.take(key, [network.id], guest.wanted)[network.id]
                 macs.add(guest.mac_address)
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, addresses=addresses))
+            except AddressPending:
+                continue
             except Rejected as error:
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, error=error.message))
     return tuple(commands)
@@ -154,6 +167,12 @@ def _check_mac_address(network: SwarmNetworkState, guest: Guest, taken: set[str]
         raise Rejected(Reason.FORBIDDEN, f"{words} is already in use")
     if mac == mac_address(owner, b"") and pool_of(network.pools, owner) and owner not in guest.wanted[:1]:
         raise Rejected(Reason.FORBIDDEN, f"{words} is reserved for the container with the address {owner}")
+
+
+def plan_withdrawals(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
+    """Mark the addresses that the network's IPAM plugin gets back."""
+    surplus = PluginAddresses(views, network).surplus(taken_addresses(views, network))
+    return tuple(WithdrawGrant(network_id=network.id, grant=grant) for grant in surplus[:STEP_COMMANDS])
 
 
 def plan_numbers(views: ClusterViews, now: int) -> tuple[Command, ...]:

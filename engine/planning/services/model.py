@@ -5,15 +5,21 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.cluster_volume import PublishState, call_outcome
-from engine.aggregates.decider import Cause, Command, Recorded
+from engine.aggregates.decider import Cause, Command, Recorded, Rejected
+from engine.aggregates.grants import RecordGrant, ReportGrantReleased
 from engine.aggregates.node import NodeStatus
+from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
+from engine.aggregates.values.grants import Grant, GrantKind
 from engine.aggregates.values.service import ServiceSpec
+from engine.planning.services.allocator import free_address
 from engine.planning.services.orchestrator import Orchestrator
+from engine.planning.services.plugin_addresses import PluginAddresses
 from engine.projections.cluster import ClusterViews
 from engine.projections.states import States
 
@@ -93,7 +99,28 @@ class ClusterModel:
             *reports,
             *(each for each in calls if each.state is not PublishState.UNMOUNTING or self._is_up(each.node_id)),
         )
+        for network in self.views.networks:
+            self._grant_addresses(network)
         return len(self.log) > before
+
+    def _grant_addresses(self, network: SwarmNetworkState) -> None:
+        """An IPAM plugin is assumed to give any free address."""
+        if (ledger := self.views.grants.get(network.id)) is None:
+            return
+        self.execute(*(ReportGrantReleased(network_id=network.id, grant=each) for each in ledger.withdrawn))
+        held = {each.address for each in ledger.held}
+        for demand in PluginAddresses(self.views, network).unmet():
+            with contextlib.suppress(Rejected):
+                pool, address = free_address(demand.pools, held, demand.wanted, {})
+                held.add(address)
+                grant = Grant(
+                    plugin=network.ipam_plugin,
+                    kind=GrantKind.ADDRESS,
+                    endpoint_id=demand.owner,
+                    subnet=pool.subnet,
+                    address=address,
+                )
+                self.execute(RecordGrant(network_id=network.id, grant=grant))
 
     def _is_up(self, node_id: str) -> bool:
         node = self.views.nodes.get(node_id)

@@ -18,7 +18,7 @@ from engine.aggregates.swarm_network import CreateSwarmNetwork, RemoveSwarmNetwo
 from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.data_path import ADDRESSES_MAX
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, NetworkDriver
+from engine.aggregates.values.network_drivers import DEFAULT_IPAM, MTU_OPTION, OVERLAY, NetworkDriver
 from engine.aggregates.values.subnet import AddressPool
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody, IPAMBody
@@ -52,7 +52,8 @@ def create_swarm_network(
         if not enable_ipv4:
             raise Rejected(Reason.INVALID, _NEEDS_IPV4)
         require(len(pools) <= SUBNETS_MAX, f"a network can have at most {SUBNETS_MAX} subnets")
-        pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=_space(views))
+        if body.ipam_driver == DEFAULT_IPAM:  # The leader asks a plugin later.
+            pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=address_space(views))
         vni = _vni(views, options.get(VNI_OPTION, "").partition(",")[0])  # All subnets share one.
         if plugin is None:
             options[VNI_OPTION] = str(vni)
@@ -93,7 +94,7 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
     require(re.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
 
 
-def _space(views: ClusterViews) -> ipam.AddressSpace:
+def address_space(views: ClusterViews) -> ipam.AddressSpace:
     """A subnet that the cluster chooses never contains the address of a node."""
     cluster = views.cluster
     assert cluster is not None, "networks belong to a cluster"
@@ -174,5 +175,10 @@ def remove_swarm_network(views: ClusterViews, network: SwarmNetworkState) -> tup
                 and network.id in service.revisions[task.revision].spec.network_ids
             ):
                 raise refused("FailedPrecondition", f"network {network.id} is in use by task {task.id}")
+    return end_swarm_network(network)
+
+
+def end_swarm_network(network: SwarmNetworkState, error: str = "") -> tuple[Command, ...]:
+    """Return the transaction of a removal, without its checks."""
     names = (ReleaseName(kind=NameKind.NETWORK, name=name, owner=network.id) for name in unique_names(network))
-    return (RemoveSwarmNetwork(network_id=network.id), *names)
+    return (RemoveSwarmNetwork(network_id=network.id, error=error), *names)

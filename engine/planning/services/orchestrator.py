@@ -13,7 +13,7 @@ import msgspec
 
 from engine.aggregates.decider import Command
 from engine.aggregates.service import ServiceState
-from engine.planning.services.allocator import plan_guests, plan_numbers
+from engine.planning.services.allocator import plan_guests, plan_numbers, plan_withdrawals
 from engine.planning.services.draft import Draft
 from engine.planning.services.enforcer import end_unattended, evict
 from engine.planning.services.reaper import reap, remove_tasks
@@ -61,16 +61,19 @@ class Orchestrator:
         if len(views.services) or any(network.guests for network in views.networks):
             yield "nodes", partial(plan_numbers, views)
         for network in views.networks:
-            if network.guests:
-                yield f"swarm_network:{network.id}", partial(self._plan_guests, network.id)
+            if network.guests or network.ipam_plugin:
+                yield f"swarm_network:{network.id}", partial(self._plan_network, network.id)
         for service in views.services:
             yield f"service:{service.id}", partial(self._plan, service.id)
         if len(views.volumes):  # After the services, so that a task's successor can take over its publication.
             yield "volumes", partial(plan_publications, views)
 
-    def _plan_guests(self, network_id: str, _now: int) -> tuple[Command, ...]:
+    def _plan_network(self, network_id: str, _now: int) -> tuple[Command, ...]:
         network = self._views.networks.get(network_id)
-        return plan_guests(self._views, network) if network is not None else ()
+        if network is None:
+            return ()
+        withdrawals = plan_withdrawals(self._views, network) if network.ipam_plugin else ()
+        return (*withdrawals, *plan_guests(self._views, network))
 
     def _plan(self, service_id: str, now: int) -> tuple[Command, ...]:
         service, idle = self._views.services.get(service_id), self._idle.pop(service_id, None)
@@ -92,7 +95,11 @@ class Orchestrator:
 
     def _inputs(self, service: ServiceState, *, lacks_resources: bool) -> object:
         views = self._views
-        others = (views.tasks.revision, views.services.revision, views.networks.revision) if lacks_resources else ()
+        others = (
+            (views.tasks.revision, views.services.revision, views.networks.revision, *views.grants)
+            if lacks_resources
+            else ()
+        )
         mounts = (mount for each in service.revisions.values() for mount in each.spec.container.mounts)
         volumes = views.volumes.revision if any(mount.type == "cluster" for mount in mounts) else 0
         return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, volumes, others

@@ -229,7 +229,7 @@ def _place(
             draft.report(task, Phase.PENDING, refusal)
             continue
         try:
-            addresses = book.take(spec.network_ids)
+            addresses = book.take(task.id, spec.network_ids)
         except Rejected as shortage:
             draft.report(task, Phase.PENDING, shortage.message)
             raise

@@ -28,24 +28,21 @@ from engine.aggregates.values.ports import exposed_ports, port_requests
 from engine.aggregates.values.subnet import Pool, claim_subnet, mac_address, overlap, parse_mac_address
 from engine.drivers.ports.network import Join
 from engine.drivers.ports.network_plugins import (
-    FOR_GATEWAY,
     GLOBAL_SPACE,
     MAC_OPTION,
     EndpointOptions,
     IpamDriver,
-    Options,
 )
-from engine.drivers.ports.plugins import PluginRefused
 from engine.errors import PortError
 from engine.planning.networks import taken_subnets
 from engine.planning.transactions import add_gateway
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network_joins import joins, spec_of
 from engine.reactors.networks.grants import NAME, Grants
+from engine.reactors.networks.ipam_requests import IpamRequests
 from engine.reactors.networks.local_networks import LocalNetworks
 from engine.reactors.tasks import log_failure
 
-POOL_ATTEMPTS = 64
 _ADDRESS_SPACES = {DEFAULT_IPAM: "LocalDefault", NULL_IPAM: "null"}
 
 
@@ -95,64 +92,21 @@ class PluggedNetworks:
                 await self._context.report(NAME, correlation, AssignPools(network_id=key, pools=pools))
             if settings.driver_record.is_plugin:
                 network = self._network(key)
-                space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.ipam_driver]
+                space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.node_ipam]
                 space = GLOBAL_SPACE if settings.driver_record.spans_nodes else space
                 async with grants.taking(key, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
                     await self._plugins.create_network(spec_of(network), network.settings.pools, space)
 
     async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
-        settings, pools = network.settings, []
-        for six, enabled in ((False, settings.enable_ipv4), (True, settings.enable_ipv6)):
-            asked = [pool for pool in settings.pools if (":" in pool.subnet) == six] or [Pool(subnet="")]
-            for wanted in asked if enabled else ():
-                given = await self._pool(ipam, network, wanted, six=six)
-                pool = replace(wanted, subnet=given.subnet, gateway=given.gateway)
-                if wanted.gateway or (not given.gateway and settings.driver_record.has_gateway(six=six)):
-                    gateway, _ = await self._address(network, "", pool, wanted.gateway, FOR_GATEWAY)
-                    pool = replace(pool, gateway=gateway)
-                for address in pool.auxiliary.values():
-                    with contextlib.suppress(PluginRefused):  # It may be outside of the range that the plugin manages.
-                        await self._address(network, "", pool, address, {})
-                pools.append(pool)
-        return tuple(pools)
+        key, routes = network.network_id, await self._context.ports.networks.host_subnets()
 
-    async def _pool(self, ipam: IpamDriver, network: NetworkState, wanted: Pool, *, six: bool) -> Pool:
-        """The plugin does not know the host. As in moby, pools that overlap are held until it offers another."""
-        key, settings = network.network_id, network.settings
-        routes, unfit = await self._context.ports.networks.host_subnets(), list[Grant]()
-        for _ in range(POOL_ATTEMPTS):
-            pool_id, pool = await self._plugins.request_pool(ipam, wanted, settings.ipam_options or {}, six=six)
-            grant = Grant(plugin=ipam.name, kind=GrantKind.POOL, subnet=pool.subnet)
-            if grant in self.grants.of(key).held:
-                await self._plugins.release(key, grant, pool_id)
-                break
-            await self.grants.record(key, grant, pool_id)
-            taken = taken_subnets(each for each in self._context.views.networks if each.network_id != key)
-            is_final = wanted.subnet or pool.subnet.endswith("/0")
-            if is_final or not any(overlap(pool.subnet, other) for other in (*taken, *routes)):
-                if settings.driver_record.publishes_ports:  # The host routes to it.
-                    claim_subnet(pool.subnet, taken)
-                await self.grants.release(key, unfit)
-                return pool
-            unfit.append(grant)
-        raise Rejected(
-            Reason.FORBIDDEN, f"plugin {ipam.name} offers only pools that overlap with networks of this host"
-        )
+        def taken() -> tuple[str, ...]:
+            return taken_subnets(each for each in self._context.views.networks if each.network_id != key)
 
-    async def _address(
-        self, network: NetworkState, endpoint_id: str, pool: Pool, wanted: str, options: Options
-    ) -> tuple[str, int]:
-        key, ipam = network.network_id, network.settings.ipam_plugin
-        pool_id = self.grants.of(key).pool_ids.get(pool.subnet, "")
-        address, prefix_length = await self._plugins.request_address(ipam, pool_id, wanted, options)
-        if address:
-            grant = Grant(plugin=ipam, kind=GrantKind.ADDRESS, subnet=pool.subnet, address=address)
-            await self.grants.record(key, replace(grant, endpoint_id=endpoint_id))
-            if not overlap(address, wanted or pool.subnet):
-                raise PortError("request address", f"plugin {ipam} returned {address} for {wanted or pool.subnet}")
-        elif not network.settings.driver_record.is_plugin:
-            raise PortError("request address", f"plugin {ipam} returned no address")
-        return address, prefix_length
+        pools = await IpamRequests(self.grants, ipam, key, network.settings).pools(lambda: (*taken(), *routes))
+        for pool in pools if network.settings.driver_record.publishes_ports else ():  # The host routes to it.
+            claim_subnet(pool.subnet, taken())
+        return pools
 
     # -- endpoints -----------------------------------------------------------------------------------------------------
 
@@ -169,7 +123,7 @@ class PluggedNetworks:
                 await self.grants.release(key, interrupted)
             if settings.driver_record.is_plugin:
                 endpoint = replace(endpoint, mac_address=config.mac_address and parse_mac_address(config.mac_address))
-            if settings.ipam_driver != DEFAULT_IPAM:
+            if settings.node_ipam != DEFAULT_IPAM:
                 endpoint = replace(endpoint, ipv4_address="", ipv6_address="")
             if settings.ipam_plugin:
                 endpoint = await self._with_addresses(network, state, endpoint)
@@ -184,8 +138,9 @@ class PluggedNetworks:
 
     async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
         settings, wanted = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
-        options = {}
-        if (await self.grants.ipam(settings.ipam_plugin)).needs_mac:
+        options, ipam = {}, await self.grants.ipam(settings.ipam_plugin)
+        requests = IpamRequests(self.grants, ipam, network.network_id, settings)
+        if ipam.needs_mac:
             options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
             endpoint = replace(endpoint, mac_address=options[MAC_OPTION])
         for six in (False, True) if wants_ipv6(_config(state, endpoint).driver_opts, state.host.sysctls) else (False,):
@@ -195,15 +150,9 @@ class PluggedNetworks:
             ]
             if address and not pools:
                 raise Rejected(Reason.INVALID, f"no configured subnet or ip-range contain the IP address {address}")
-            for pool in pools:
-                try:
-                    given = await self._address(network, endpoint.endpoint_id, pool, address, options)
-                except PluginRefused:
-                    if pool is pools[-1]:
-                        raise
-                else:
-                    endpoint = addressed(endpoint, settings, pool, *given)
-                    break
+            if pools:
+                given = await requests.address(endpoint.endpoint_id, pools, address, options)
+                endpoint = addressed(endpoint, settings, *given)
         return endpoint
 
     async def add_gateway(self, state: ContainerState, correlation: str) -> None:

@@ -21,6 +21,7 @@ from engine.reactors.services.dispatcher import Dispatcher
 from engine.reactors.services.log_broker import LogBroker
 from engine.reactors.services.secret_plugins import SecretPlugins
 from engine.reactors.services.volume_controller import VolumeController
+from engine.reactors.services.waiting import log_grows
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -52,6 +53,7 @@ class ManagerServices:
 
     def __init__(self, context: ReactorContext, manager: Manager) -> None:
         self._manager = manager
+        self._network_plugins = context.ports.network_plugins
         self._others = RemoteManagers(context, manager.identity)
         self._nursery: trio.Nursery
         secrets = SecretPlugins(context.ports.plugins, manager.views)
@@ -68,6 +70,15 @@ class ManagerServices:
             await self.dispatcher.run()
         finally:
             self.logs.close()
+
+    async def ask_ipam_plugins(self) -> None:
+        """On the leader, until cancelled. The controller is loaded for the first network that needs it."""
+        views, log = self._manager.views, self._manager.log.application
+        while not (len(views.grants) or any(each.ipam_plugin for each in views.networks)):
+            await log_grows(log.pump, log.position, "swarm_network")
+        from engine.reactors.services.ipam_controller import IpamController
+
+        await IpamController(self._manager, self._network_plugins()).run()
 
     async def serve(self, hello: TasksHello | LogsHello, frames: Frames, node_id: NodeID) -> None:
         """Serve a node's connection until it ends. Raises PortError."""

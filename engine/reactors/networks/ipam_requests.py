@@ -1,0 +1,123 @@
+"""Gets the pools and addresses of one network from its IPAM plugin, on a node or on the cluster's leader."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.network import NetworkSettings
+from engine.aggregates.values.grants import Grant, GrantKind
+from engine.aggregates.values.subnet import Pool, overlap
+from engine.drivers.ports.network_plugins import FOR_GATEWAY, MAC_OPTION, IpamDriver, Options
+from engine.drivers.ports.plugins import PluginRefused
+from engine.reactors.networks.grant_ledger import GrantLedger
+
+POOL_ATTEMPTS = 64
+SERIAL: Options = {"com.docker.network.ipam.serial": "true"}
+Check = Callable[[str], object]
+"""Raises Rejected for an address that cannot be used."""
+
+
+class IpamRequests:
+    """Methods raise PortError or Rejected; what they have taken until then is in the ledger."""
+
+    def __init__(self, ledger: GrantLedger, ipam: IpamDriver, network_id: str, settings: NetworkSettings) -> None:
+        self._ledger, self._plugins = ledger, ledger.plugins
+        self._ipam = ipam
+        self._key = network_id
+        self._settings = settings
+        self._pool_options = settings.ipam_options or {}
+        # swarmkit sends these with each request for an address, and libnetwork does not.
+        self._address_options = {**SERIAL, **self._pool_options} if settings.driver_record.spans_nodes else {}
+
+    async def pools(self, avoided: Callable[[], Iterable[str]]) -> tuple[Pool, ...]:
+        """Return the pools with their gateways, IPv4 first. avoided: subnets that the plugin should not choose."""
+        settings, pools = self._settings, []
+        for six, enabled in ((False, settings.enable_ipv4), (True, settings.enable_ipv6)):
+            asked = [pool for pool in settings.pools if (":" in pool.subnet) == six] or [Pool(subnet="")]
+            for wanted in asked if enabled else ():
+                given = await self._pool(wanted, avoided, six=six)
+                pool = replace(wanted, subnet=given.subnet, gateway=given.gateway)
+                if wanted.gateway or (not given.gateway and settings.driver_record.has_gateway(six=six)):
+                    gateway, _ = await self._address("", pool, wanted.gateway, FOR_GATEWAY)
+                    pool = replace(pool, gateway=gateway)
+                for address in pool.auxiliary.values():
+                    with contextlib.suppress(PluginRefused):  # It may be outside of the range that the plugin manages.
+                        await self._address("", pool, address, {})
+                pools.append(pool)
+        return tuple(pools)
+
+    async def _pool(self, wanted: Pool, avoided: Callable[[], Iterable[str]], *, six: bool) -> Pool:
+        """As in moby, pools that overlap are held until the plugin offers another."""
+        key, ledger, unfit = self._key, self._ledger, list[Grant]()
+        asked = Grant(plugin=self._ipam.name, kind=GrantKind.POOL, subnet=wanted.subnet)
+        for _ in range(POOL_ATTEMPTS):
+            async with ledger.asking(key, asked) as record:
+                pool_id, pool = await self._plugins.request_pool(self._ipam, wanted, self._pool_options, six=six)
+                grant = replace(asked, subnet=pool.subnet)
+                if grant in ledger.of(key).held:
+                    await self._plugins.release(key, grant, pool_id)
+                    break
+                record(grant, pool_id)
+            if wanted.subnet or pool.subnet.endswith("/0") or not any(overlap(pool.subnet, it) for it in avoided()):
+                await ledger.release(key, unfit)
+                return pool
+            unfit.append(grant)
+        raise Rejected(Reason.FORBIDDEN, f"plugin {asked.plugin} offers only pools that overlap with other networks")
+
+    async def address(
+        self, owner: str, pools: Sequence[Pool], wanted: str, options: Options, check: Check | None = None
+    ) -> tuple[Pool, str, int]:
+        """Return the first of the pools for which the plugin gives an address, that address, and its prefix length.
+        owner: see `Grant.endpoint_id`. wanted: a valid address, or ""."""
+        *first, last = pools
+        for pool in first:
+            with contextlib.suppress(PluginRefused):
+                return pool, *await self._address(owner, pool, wanted, options, check)
+        return last, *await self._address(owner, last, wanted, options, check)
+
+    async def _address(
+        self, owner: str, pool: Pool, wanted: str, options: Options, check: Check | None = None
+    ) -> tuple[str, int]:
+        plugin, wanted = self._ipam.name, wanted and str(ipaddress.ip_address(wanted))
+        asked = Grant(plugin=plugin, kind=GrantKind.ADDRESS, endpoint_id=owner, subnet=pool.subnet, address=wanted)
+        async with self._ledger.asking(self._key, asked) as record:
+            address, prefix_length = await self._request_address(asked, options)
+            if not address:
+                driver = self._settings.driver_record
+                if driver.spans_nodes or not driver.is_plugin:
+                    raise Rejected(Reason.SYSTEM, f"plugin {plugin} returned no address")
+                return "", 0
+            record(replace(asked, address=address), "")
+            if not overlap(address, wanted or pool.subnet):
+                raise Rejected(Reason.SYSTEM, f"plugin {plugin} returned {address} for {wanted or pool.subnet}")
+            if check is not None:
+                check(address)
+        return address, prefix_length
+
+    async def replay(self, macs: Mapping[str, str]) -> None:
+        """Request again what the ledger has, for a plugin that may not know it. macs: by the id of an endpoint."""
+        pools = {pool.subnet: pool for pool in self._settings.pools}
+        for grant in self._ledger.of(self._key).held:
+            pool = pools.get(grant.subnet, Pool(subnet=grant.subnet))
+            with contextlib.suppress(PluginRefused):  # It has the grant.
+                if grant.kind is GrantKind.POOL:
+                    six = ":" in pool.subnet
+                    pool_id, _ = await self._plugins.request_pool(self._ipam, pool, self._pool_options, six=six)
+                    await self._ledger.record(self._key, grant, pool_id)
+                elif grant.kind is GrantKind.ADDRESS:
+                    options = FOR_GATEWAY if grant.address == pool.gateway else {}
+                    if self._ipam.needs_mac and grant.endpoint_id in macs:
+                        options = {MAC_OPTION: macs[grant.endpoint_id]}
+                    await self._request_address(grant, options)
+
+    async def _request_address(self, grant: Grant, options: Options) -> tuple[str, int]:
+        pool_id, options = (
+            self._ledger.of(self._key).pool_ids.get(grant.subnet, ""),
+            {**self._address_options, **options},
+        )
+        return await self._plugins.request_address(self._ipam.name, pool_id, grant.address, options)

@@ -1,0 +1,160 @@
+"""The leader's calls of IPAM plugins, for networks that span nodes. Source: moby libnetwork/cnmallocator.
+
+The views say what is due (planning/services/plugin_addresses.py), and each answer is a grant in the cluster's log. So
+a new leader continues where the last one was. As in swarmkit, it first repeats all requests to its own plugin.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from engine.aggregates.decider import Command, Rejected
+from engine.aggregates.swarm_network import AllocateGuest, AssignSwarmPools, SwarmNetworkState
+from engine.aggregates.values.subnet import claim_subnet
+from engine.drivers.ports.network_plugins import NetworkPlugins, Options
+from engine.errors import PortError
+from engine.planning.services.allocator import free_address, plan_withdrawals
+from engine.planning.services.networks import address_space, end_swarm_network
+from engine.planning.services.plugin_addresses import Demand, PluginAddresses
+from engine.reactors.networks.grant_ledger import GrantLedger
+from engine.reactors.networks.ipam_requests import IpamRequests
+from engine.reactors.services.waiting import log_grows
+from engine.reactors.tasks import KeyedTasks, Turns
+
+if TYPE_CHECKING:
+    from engine.reactors.cluster.manager import Manager
+
+GATHER_S = 0.02
+Step = Callable[[str], Awaitable[None]]
+
+
+class IpamController:
+    """For one term. Its steps take the id of a network, and raise PortError or Rejected."""
+
+    def __init__(self, manager: Manager, plugins: NetworkPlugins) -> None:
+        self._manager = manager
+        self._views = manager.views
+        self._plugins = plugins
+        self._ledger = GrantLedger(plugins, manager.log.application, self._execute)
+        self._turns = Turns()
+        self._replaying = Turns()
+        self._unreplayed = {each.id for each in self._views.networks if each.ipam_plugin}
+
+    async def run(self) -> None:
+        """Until cancelled, which is when the leader's term ends."""
+        views, log = self._views, self._manager.log.application
+        async with trio.open_nursery() as nursery:
+            works = KeyedTasks(nursery)
+            while True:
+                after = log.position
+                for key in sorted({*views.grants.keys(), *(each.id for each in views.networks if each.ipam_plugin)}):
+                    # Each step has its own task, so that the delays after the failures of one hold up no other.
+                    for step in self._due(key):
+                        works.begin((step.__name__, key), partial(self._make, step, key), lambda: True)
+                await trio.sleep(GATHER_S)
+                await log_grows(log.pump, after)
+
+    def _due(self, key: str) -> list[Step]:
+        network, ledger = self._views.networks.get(key), self._ledger.of(key)
+        if network is None:
+            return [self._release]
+        if network.awaits_pools:
+            return [self._create]
+        for_guests = {demand.owner in network.guests for demand in self._unmet(network)}
+        due = {
+            self._release: ledger.withdrawn or ledger.asked or key in self._unreplayed,
+            self._serve_guest: True in for_guests,
+            self._serve_service: False in for_guests,
+        }
+        return [step for step, is_due in due.items() if is_due]
+
+    def _unmet(self, network: SwarmNetworkState) -> list[Demand]:
+        """A chosen address waits for the planner, because its last owner may just have left."""
+        unmet = PluginAddresses(self._views, network).unmet()
+        if any(each.wanted for each in unmet) and plan_withdrawals(self._views, network):
+            return [each for each in unmet if not each.wanted]
+        return unmet
+
+    async def _make(self, step: Step, key: str) -> None:
+        """Raises PortError, and is then repeated."""
+        async with self._turns.turn(key):
+            await self._manager.log.read_index()  # A leader that was replaced learns it here.
+            if self._manager.log.node.may_decide and step in self._due(key):
+                try:
+                    await step(key)
+                except (PortError, Rejected) as error:
+                    raise PortError("allocate addresses", error.message, retriable=True) from error
+
+    async def _release(self, key: str) -> None:
+        network = self._views.networks.get(key)
+        if network is not None and key in self._unreplayed:
+            await self._requests(network)
+        await self._ledger.settle(key)
+        ledger = self._ledger.of(key)
+        await self._ledger.release(key, ledger.held if network is None or network.awaits_pools else ledger.withdrawn)
+
+    async def _create(self, key: str) -> None:
+        """A network that gets no pools is removed, and its creator gets the reason."""
+        network = self._views.networks.find(key)
+        try:
+            await self._release(key)  # What an interrupted attempt has taken.
+            for ledger in self._views.grants:  # The user may want the subnet of a network that was just removed.
+                is_removed = self._views.networks.get(ledger.network_id) is None
+                if is_removed and any(each.plugin == network.ipam_plugin for each in ledger.held):
+                    await self._make(self._release, ledger.network_id)
+            outcome: tuple[Command, ...] = (await self._pools(network),)
+        except (PortError, Rejected) as error:
+            outcome = end_swarm_network(network, error.message)
+        await self._execute(f"swarm_network:{key}", *outcome)
+
+    async def _pools(self, network: SwarmNetworkState) -> AssignSwarmPools:
+        settings, space = network.settings, address_space(self._views)
+        pools = await (await self._requests(network)).pools(lambda: (*space.networks, *space.host_routes))
+        for pool in pools:
+            claim_subnet(pool.subnet, address_space(self._views).networks)
+        options: Options = {}
+        if settings.driver_record.is_plugin:
+            options = await self._plugins.allocate_network(settings.driver, network.id, pools, settings.options)
+        return AssignSwarmPools(network_id=network.id, pools=pools, options=options)
+
+    async def _serve_service(self, key: str) -> None:
+        network = self._views.networks.find(key)
+        await self._grant(network, next(each for each in self._unmet(network) if each.owner not in network.guests))
+
+    async def _serve_guest(self, key: str) -> None:
+        """A user waits for a guest's address, so a failure is final."""
+        network = self._views.networks.find(key)
+        demand = next(each for each in self._unmet(network) if each.owner in network.guests)
+        try:
+            await self._grant(network, demand)
+        except (PortError, Rejected) as error:
+            words = f"network {network.name} ({demand.subnets}): {error.message}"
+            refusal = AllocateGuest(network_id=network.id, container_id=demand.owner, error=words)
+            await self._execute(f"swarm_network:{key}", refusal)
+
+    async def _grant(self, network: SwarmNetworkState, demand: Demand) -> None:
+        await self._release(network.id)
+        requests, held = await self._requests(network), {each.address for each in self._ledger.of(network.id).held}
+        check = partial(free_address, demand.pools, held, cursors={})
+        pools = [check(demand.wanted)[0]] if demand.wanted else demand.pools
+        await requests.address(demand.owner, pools, demand.wanted, {}, check)
+
+    async def _requests(self, network: SwarmNetworkState) -> IpamRequests:
+        """Return when the plugin has heard all that earlier leaders got from it, so that it gives nothing twice."""
+        ipam = await self._plugins.ipam_driver(network.ipam_plugin, is_global=True)
+        bare = ipam.name.removesuffix(":latest")
+        async with self._replaying.turn(bare):
+            for other in self._views.networks:
+                if other.id in self._unreplayed and other.ipam_plugin.removesuffix(":latest") == bare:
+                    await IpamRequests(self._ledger, ipam, other.id, other.settings).replay({})
+                    self._unreplayed.remove(other.id)
+        return IpamRequests(self._ledger, ipam, network.id, network.settings)
+
+    async def _execute(self, correlation: str, *commands: Command) -> None:
+        with contextlib.suppress(Rejected):  # The network was removed meanwhile.
+            await self._manager.duties.execute(*commands, correlation=correlation)
