@@ -51,8 +51,8 @@ class Reactors:
         self._context = context
         self.mounts = VolumeMounts(context)
         self.images = Images(context)
-        self.builds = Builder(context, self.images)
-        network = ContainerNetwork(context)
+        network = self.network = ContainerNetwork(context)
+        self.builds = Builder(context, self.images, network, lambda: self.swarm.guests)
         self.plugins = PluginService(context, self.images.host_platform)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)
@@ -62,7 +62,9 @@ class Reactors:
         support = TaskSupport(
             create=create, images=self.images, network=network, plugins=self.plugins, describe=describe_node
         )
-        self.swarm = SwarmService(context, Path(context.config.data_root), context.ports.networks, support)
+        self.swarm: SwarmService = SwarmService(
+            context, Path(context.config.data_root), context.ports.networks, support
+        )
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,

@@ -16,9 +16,10 @@ from engine.build.manifests import platform_json
 from engine.build.outputs import flag
 from engine.build.programs import Program, find_program
 from engine.http2.connection import Connection, Serve
-from engine.reactors.build.processes import NO_NETWORK, Run
+from engine.reactors.build.processes import Run
 from engine.reactors.build.results import Build
 from engine.reactors.build.service import Builds
+from engine.reactors.build.step_networks import NO_NETWORK
 from engine.reactors.build.steps import SHM_BYTES, bind_mount
 
 _LABEL = "moby.buildkit.frontend."

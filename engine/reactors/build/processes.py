@@ -1,42 +1,36 @@
 """Processes without a container: the RUN of a build step, with the runtime, the networks and the limits of containers.
 
-Owns the environment of such a process, and its removal: a network namespace with an address, the files in /etc, the
-attached output, the exit. An address is in the log before it is used, so a crash leaks none.
+Owns the environment of such a process, and its removal: the files in /etc, the attached output, the exit.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
 import msgspec
 import trio
 
-from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.decider import Cause, Command, Reason, Rejected
-from engine.aggregates.network import AllocateEndpoint, NetworkState, ReleaseEndpoint
+from engine.aggregates.decider import Cause
 from engine.aggregates.values import etc_files
 from engine.aggregates.values.config import ContainerConfig, HostConfig
 from engine.aggregates.values.endpoints import Endpoint
-from engine.aggregates.values.ids import ContainerID, EndpointID
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.signals import SIGKILL
 from engine.aggregates.values.subnet import DEFAULT_NETWORK
-from engine.drivers.ports.network import Join
 from engine.drivers.ports.runtime import Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.errors import PortError
 from engine.http2.connection import ByteStream
 from engine.oci import spec as oci
 from engine.reactors.attached_output import run_attached
 from engine.reactors.base import ReactorContext
-from engine.reactors.containers.network_joins import joins
+from engine.reactors.build.step_networks import HOST, FindGuests, StepNetworks
+from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.oci_process import ProcessInput, process_spec
 
 DRAIN_S, END_S = 2.0, 10.0
-HOST, NO_NETWORK = "host", "none"
 HOSTNAME = "buildkitsandbox"
 DEFAULTS = ("PATH=", "HOME=")
 """The default variables of a step; a container also has HOSTNAME."""
@@ -71,7 +65,8 @@ class StepProcesses:
     """`ended` must be called with the exits of processes that belong to no container. later: repeats failed work until
     it succeeds; takes a key and the work."""
 
-    def __init__(self, context: ReactorContext, later: Later) -> None:
+    def __init__(self, context: ReactorContext, later: Later, network: ContainerNetwork, guests: FindGuests) -> None:
+        self.networks = StepNetworks(context, network, guests, self._now_or_later)
         self._context = context
         self._later = later
         self._ports = context.ports
@@ -94,32 +89,14 @@ class StepProcesses:
         event.set()
         return True
 
-    def needs(self, step_id: str, network: str) -> tuple[Command, ...]:
-        """Return the commands that allocate the network address, for the transaction of the step's start. Raises
-        Rejected(NOT_FOUND)."""
-        found = self._network(network)
-        if found is None:
-            return ()
-        return (
-            AllocateEndpoint(
-                network_id=found.network_id,
-                endpoint_id=EndpointID(self._context.entropy.hex_id()),
-                container_id=ContainerID(step_id),
-                seed=self._context.entropy.token(6),
-            ),
-        )
-
-    def releases(self, step_id: str, network: str) -> tuple[Command, ...]:
-        """Return the commands that release the address, for the transaction of the step's end."""
-        found = self._network(network)
-        return (ReleaseEndpoint(network_id=found.network_id, container_id=ContainerID(step_id)),) if found else ()
-
     async def run(self, run: Run, on_output: OnOutput) -> Exit:
         """Run the process to its end; all of its output was passed on by then. Raises Rejected or PortError if it did
         not start. If this is cancelled, the process is killed and removed."""
         self._waiting[run.step_id] = trio.Event()
         try:
-            async with self._sandbox(run) as (netns_fd, path, endpoints):
+            remapped = oci.is_remapped(run.host, self._host_profile.traits)
+            sandbox = self.networks.sandbox(ContainerID(run.step_id), run.network, run.hostname, remapped=remapped)
+            async with sandbox as (netns_fd, path, endpoints):
                 spec = await self._spec(run, endpoints, path)
                 launch = Launch(
                     container_id=run.step_id,
@@ -148,9 +125,9 @@ class StepProcesses:
 
     async def run_alone(self, run: Run, on_output: OnOutput, cause: Cause) -> Exit:
         """Like `run`, for a process that is no step: its address is allocated and released here."""
-        execute, releases = self._context.application.execute, self.releases(run.step_id, run.network)
+        execute, releases = self._context.application.execute, self.networks.releases(run.step_id, run.network)
         try:
-            await execute(*self.needs(run.step_id, run.network), cause=cause)
+            await execute(*self.networks.needs(run.step_id, run.network), cause=cause)
             return await self.run(run, on_output)
         finally:
             with trio.CancelScope(shield=True):
@@ -183,55 +160,6 @@ class StepProcesses:
 
     # -- around the process --------------------------------------------------------------------------------------------
 
-    def _network(self, name: str) -> NetworkState | None:
-        """Return the network on which the process has an address; None if it has none."""
-        if name in (HOST, NO_NETWORK) or name.startswith("container:"):
-            return None
-        found = self._context.views.networks.lookup(DEFAULT_NETWORK if name in ("", "default") else name)
-        if found is None and name in ("", "default"):
-            return None  # `--bridge=none`
-        if found is None:
-            raise Rejected(Reason.NOT_FOUND, f"network {name} not found")
-        if found.settings.has_plugins:
-            raise Rejected(Reason.NOT_IMPLEMENTED, "builds on a network with plugins are not implemented")
-        return found if found.settings.driver_record.has_interfaces else None
-
-    @asynccontextmanager
-    async def _sandbox(self, run: Run) -> AsyncIterator[tuple[int, str, tuple[Endpoint, ...]]]:
-        """Yield (fd of a network namespace or -1, path of one to join, endpoints)."""
-        if run.network == HOST:
-            yield -1, "", ()
-            return
-        if run.network.startswith("container:"):
-            donor = self._context.views.containers.find(run.network.partition(":")[2])
-            if donor.status is not Status.RUNNING:
-                raise Rejected(Reason.CONFLICT, f"cannot join network of a non running container: {donor.container_id}")
-            yield -1, f"/proc/{donor.pid}/ns/net", ()
-            return
-        network, step_id = self._network(run.network), ContainerID(run.step_id)
-        endpoint = network.endpoints.get(step_id) if network is not None else None
-        endpoints = (endpoint,) if endpoint is not None else ()
-        planned = joins(endpoints, (), (), self._context.views.networks, name=run.hostname)
-        remapped = oci.is_remapped(run.host, self._host_profile.traits)
-        netns_fd = await self._ports.sandboxes.open(step_id, {}, joined=bool(planned), remapped=remapped)
-        try:
-            if planned:
-                await self._ports.sandboxes.join(step_id, netns_fd, planned)
-            if network is not None and _has_resolver(network):
-                upstreams = self._config.dns or self._host_profile.resolv_conf().nameservers
-                await self._ports.resolver.serve(step_id, netns_fd, [network.network_id], upstreams)
-            yield netns_fd, "", endpoints
-        finally:
-            with trio.CancelScope(shield=True):
-                os.close(netns_fd)
-                await self._leave(step_id, planned, served=_has_resolver(network))
-
-    async def _leave(self, step_id: ContainerID, planned: Sequence[Join], *, served: bool) -> None:
-        if served:
-            await self._ports.resolver.stop_serving(step_id)
-        if planned:
-            await self._ports.sandboxes.leave(step_id, planned, sandbox_gone=True)
-
     async def _spec(self, run: Run, endpoints: tuple[Endpoint, ...], netns_path: str) -> dict[str, Any]:
         folder = await self._ports.folders.write(ContainerID(run.step_id), self._etc(run, endpoints))
         given = ProcessInput(
@@ -255,7 +183,7 @@ class StepProcesses:
         return spec
 
     def _etc(self, run: Run, endpoints: tuple[Endpoint, ...]) -> dict[str, str]:
-        is_served = bool(endpoints) and _has_resolver(self._network(run.network))
+        is_served = self.networks.has_resolver(endpoints)
         conf = etc_files.override(
             self._host_profile.resolv_conf(reaches_loopback=is_served or run.network == HOST),
             dns=self._config.dns,
@@ -303,11 +231,6 @@ class StepProcesses:
                         await runtime.signal(step_id, SIGKILL)
                         await self._waiting[step_id].wait()
                 await self._now_or_later(f"process {step_id}", partial(runtime.forget, step_id, launch.run))
-
-
-def _has_resolver(network: NetworkState | None) -> bool:
-    """Whether the network has DNS names, as every user-defined one."""
-    return network is not None and network.settings.name != DEFAULT_NETWORK
 
 
 class _Pipes:

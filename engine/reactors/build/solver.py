@@ -398,7 +398,7 @@ class Solver:
         operation = task.instead or vertex.operation
         network = network_of(operation, task.network)
         begin = BeginStep(build_id=build.build_id, at=begun, part=parts.first, step_key=step.key, name=step.name)
-        needs = self._processes.needs(parts.first, network)
+        needs = self._processes.networks.needs(parts.first, network)
         with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
             await self._context.application.execute(begin, *needs, cause=build.cause)
 
@@ -432,7 +432,7 @@ class Solver:
         self, report: ReportStepDone | ReportStepFailed, step_id: str, network: str, build: Build
     ) -> None:
         """Report the end, and release what the step's process held."""
-        given_back = self._processes.releases(step_id, network)
+        given_back = self._processes.networks.releases(step_id, network)
         await self._context.application.execute(report, *given_back, cause=build.cause)
 
 

@@ -16,6 +16,8 @@ from engine.aggregates.catalog import BUILD
 from engine.bulkhead import run_forever
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.processes import StepProcesses
+from engine.reactors.build.step_networks import FindGuests
+from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.images.service import Images
 from engine.reactors.tasks import KeyedTasks, log_failure, retry_until_done
 
@@ -35,12 +37,12 @@ class Builder:
     """Call `recover` at the start, then start `run` in the root nursery. `processes.ended` must be called with the
     exits of steps."""
 
-    def __init__(self, context: ReactorContext, images: Images) -> None:
+    def __init__(self, context: ReactorContext, images: Images, network: ContainerNetwork, guests: FindGuests) -> None:
         self._context = context
         self._images = images
         self._trees = context.ports.build_trees
         self._builds: Builds | None = None
-        self.processes = StepProcesses(context, self._later)
+        self.processes = StepProcesses(context, self._later, network, guests)
 
     async def recover(self) -> None:
         """Record interrupted builds as cancelled, and discard what their steps were writing. Results of finished

@@ -84,9 +84,14 @@ class ContainerNetwork:
         if planned:
             await self.join(state, netns_fd, planned)
         await self.names.serve(state, netns_fd, endpoints)
+        if vips := await self.balance(netns_fd, endpoints):
+            self._balanced[state.container_id] = vips
+
+    async def balance(self, netns_fd: int, endpoints: Sequence[Endpoint]) -> Mapping[str, tuple[str, ...]]:
+        """Give a new namespace the virtual addresses of its networks, and return them. Raises PortError."""
         if vips := self._vips_of(endpoints):
             await self._swarm().overlays.balance(netns_fd, vips)
-            self._balanced[state.container_id] = vips
+        return vips
 
     async def rebalance(self, state: ContainerState) -> None:
         """Bring the virtual addresses of a running container up to date. Raises PortError."""

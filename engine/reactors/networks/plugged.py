@@ -155,12 +155,16 @@ class PluggedNetworks:
                 endpoint = addressed(endpoint, settings, *given)
         return endpoint
 
-    async def add_gateway(self, state: ContainerState, correlation: str) -> None:
-        """Put a starting container on the gateway network, which is created if need be."""
-        context = self._context
+    async def gateway(self) -> NetworkState:
+        """Return the gateway network, which is created if need be."""
         async with self._making_gateway:
-            await LocalNetworks(context).ensure_gateway(of_swarm=False)
-        network, endpoint_id = context.views.networks.find(GATEWAY_NETWORK), EndpointID(context.entropy.hex_id())
+            await LocalNetworks(self._context).ensure_gateway(of_swarm=False)
+        return self._context.views.networks.find(GATEWAY_NETWORK)
+
+    async def add_gateway(self, state: ContainerState, correlation: str) -> None:
+        """Put a starting container on the gateway network."""
+        context = self._context
+        network, endpoint_id = await self.gateway(), EndpointID(context.entropy.hex_id())
         commands = add_gateway(state, network, endpoint_id, context.entropy.token(6), context.host_profile.ephemeral)
         await context.report(NAME, correlation, *commands)
 

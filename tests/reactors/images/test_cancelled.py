@@ -38,7 +38,7 @@ async def ignore(_message: object) -> None:
 
 
 async def build(engine: TestEngine, nursery: trio.Nursery) -> Operation:
-    builder = Builder(engine.reactor_context, engine.images)
+    builder = Builder(engine.reactor_context, engine.images, None, lambda: None)  # Without RUN it needs no network.
     await nursery.start(builder.run, 0)
     builds = await builder.service()
     context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /f\nCOPY f /g\n", "f": b"text"})
