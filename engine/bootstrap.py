@@ -85,7 +85,7 @@ GRACE_S = 1.0
 ANSWER_S = 15.0
 """The further time for responses that have not begun, if systemd keeps the socket: then a restart loses no request."""
 SCRAPERS_MAX = 32
-_serve_metrics = partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX)
+_serve_readers = partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX)
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -140,8 +140,9 @@ async def _serve(
         answer_s = ANSWER_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
         await nursery.start(partial(serve_api, grace_s=GRACE_S, answer_s=answer_s, tls=tls), engine.app, sockets)
         if metrics:
-            await nursery.start(_serve_metrics, engine.metrics_app(), metrics)
+            await nursery.start(_serve_readers, engine.metrics_app(), metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
+        run_forever(nursery, "network diagnostics", partial(_serve_diagnostics, engine))
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
         run_forever(nursery, "huge pages", process.use_huge_pages)
@@ -154,7 +155,27 @@ async def _serve(
 
 async def _serve_collectors(engine: Engine) -> None:
     listener = await engine.until_plugin_collects()
-    await _serve_metrics(engine.metrics_app(), [listener])
+    await _serve_readers(engine.metrics_app(), [listener])
+
+
+async def _serve_diagnostics(engine: Engine) -> None:
+    """Follow `network-diagnostic-port` through reloads. As in moby, a port that is taken is only logged."""
+    while True:
+        port, sockets = engine.config.network_diagnostic_port, tuple[socket.socket, ...]()
+        try:
+            sockets = open_listeners([f"tcp://127.0.0.1:{port}"] if port else [], group="")
+        except ConfigError as error:
+            logger.warning("no network diagnostics: %s", error)
+        if not sockets:
+            await engine.next_reload.wait()
+            continue
+        logger.warning("network diagnostics listen on 127.0.0.1:%d, for every user of this host", port)
+        with sockets[0]:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(_serve_readers, engine.diagnostic_app(), sockets)
+                while engine.config.network_diagnostic_port == port:
+                    await engine.next_reload.wait()
+                nursery.cancel_scope.cancel()
 
 
 def _prepared(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:

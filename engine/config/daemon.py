@@ -134,6 +134,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     """None allows everything; an empty list allows nothing."""
 
     metrics_addr: str = ""
+    network_diagnostic_port: int = 0
     webhooks: tuple[Webhook, ...] = ()
 
     registry_mirrors: tuple[str, ...] = ()
@@ -235,6 +236,8 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     offered_resources(config.node_generic_resources)
     for host in config.hosts:
         split_host(host)
+    if not 0 <= (port := config.network_diagnostic_port) <= 65535:
+        raise ConfigError(f"invalid network-diagnostic-port ({port}): value must be between 0 and 65535")
     if config.metrics_addr:
         split_host(f"tcp://{config.metrics_addr}")
     if len({hook.name for hook in config.webhooks}) < len(config.webhooks):

@@ -159,6 +159,7 @@ OPTIONS: tuple[Option, ...] = (
     _have("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
     _have("authorization-rules", Kind.RULES, "who may do what; see docs/design/access.md", in_file_only=True),
     _have("plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"),
+    _have("network-diagnostic-port", Kind.NUMBER, "port on 127.0.0.1 that shows the swarm's networks; 0 for none"),
     _have("metrics-addr", Kind.TEXT, "host:port for /metrics and /health, without authentication"),
     _have("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/operating.md", in_file_only=True),
     _have("debug", Kind.BOOLEAN, "log at level debug", short="D"),
@@ -282,7 +283,6 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
-    _refuse("network-diagnostic-port", Kind.NUMBER, 0, "there is no gossip to diagnose; see network inspect -v"),
     _have("nri-opts", Kind.NRI, "enable, plugin-path, plugin-config-path, socket-path; see docs/design/plugins.md"),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
 )

@@ -89,6 +89,8 @@ class Engine:
         self._host_profile = host_profile
         self._clock = clock
         self._entropy = entropy
+        self.next_reload = trio.Event()
+        """Set and replaced by each reload that succeeds."""
         self.leave_clients_attached = drivers.leave_clients_attached
 
     @asynccontextmanager
@@ -159,6 +161,12 @@ class Engine:
         probes = self._reactors.containers.health
         after = self._first_position if self.config.metrics_addr else self.reactor_context.application.position
         return Metrics(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery, after)
+
+    def diagnostic_app(self) -> EngineApp:
+        """Return the application for `--network-diagnostic-port`."""
+        from engine.monitoring.network_diagnostics import diagnostic_app
+
+        return diagnostic_app(lambda: self._reactors.network.assigned)
 
     async def until_plugin_collects(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""
@@ -279,6 +287,8 @@ class Engine:
             self._take_up(before)
             await self._configure_nri()
             raise
+        self.next_reload.set()
+        self.next_reload = trio.Event()
 
     async def _configure_nri(self) -> None:
         if self._context.nri is None and self.config.nri_opts.enable and self._drivers.nri and not self.damage:

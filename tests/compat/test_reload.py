@@ -132,3 +132,14 @@ def test_where_every_task_is_can_be_asked(engine: Engine) -> None:
     assert "in Lifecycle.run" in text
     assert "Current thread" in text
     assert "quiet44" not in text
+
+
+def test_the_diagnostic_port_opens_moves_and_closes(engine: Engine, file: Path) -> None:
+    """NET-42."""
+    for port in (2000, 2001, 0):
+        write(file, {"network-diagnostic-port": port})
+        hang_up(engine)
+        wanted = [f"127.0.0.1:{port}"] if port else []
+        engine.wait_for(lambda: engine.in_namespace("ss", "-Hltn").stdout.split()[3::5] == wanted)
+        if port:
+            assert engine.in_namespace("busybox", "wget", "-qO-", f"http://{wanted[0]}/ready").stdout == "OK\nOK"

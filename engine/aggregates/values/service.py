@@ -26,8 +26,6 @@ PortNumber = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 STOP_GRACE_NS = 10 * SECOND_NS
 RESTART_DELAY_NS = 5 * SECOND_NS
 MONITOR_NS = 5 * SECOND_NS
-PROTOCOL_NUMBERS = {"tcp": 0, "udp": 1, "sctp": 2}
-"""In the messages of swarmkit and libnetwork."""
 
 
 class FileTarget(Value, frozen=True, kw_only=True):

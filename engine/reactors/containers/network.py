@@ -25,6 +25,7 @@ from engine.reactors.containers.legacy_links import LegacyLinks
 from engine.reactors.containers.network_joins import joins, joins_of
 
 if TYPE_CHECKING:
+    from engine.planning.services.items import Assigned
     from engine.reactors.networks.plugged import PluggedNetworks
 
 
@@ -43,6 +44,8 @@ class ContainerNetwork:
         self._turns: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
         self.moved_ports: dict[ContainerID, tuple[Join, ...]] = {}
         """Where `PortMover` has last published a container's ports, which its state may not say yet."""
+        self.assigned: Assigned | None = None
+        """The assignments that the router has last applied, for diagnosis."""
         self.names = Names(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)

@@ -14,13 +14,14 @@ import trio
 from engine.aggregates import secret as secrets
 from engine.aggregates.decider import Rejected
 from engine.aggregates.task import TaskState
-from engine.aggregates.values.service import PROTOCOL_NUMBERS, ServiceSpec
+from engine.aggregates.values.service import ServiceSpec
 from engine.drivers.ports.plugins import SECRET, Answer, PluginRefused, Plugins
 from engine.errors import PortError
 from engine.planning.services.items import FileItem
 from engine.projections.cluster import ClusterViews
 
 METHOD = "SecretProvider.GetSecret"
+PROTOCOL_NUMBERS = {"tcp": 0, "udp": 1, "sctp": 2}
 CALLS_MAX = 16
 """At a time, for each plugin."""
 

@@ -1,0 +1,88 @@
+"""A node's assignments in the form of the tables that dockerd spreads by gossip (NET-42). Pure.
+
+Source: moby daemon/libnetwork/agent.proto, drivers/overlay/overlay.proto.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import ClassVar, NamedTuple
+
+from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.subnet import mac_address, overlap
+from engine.build.wire import Message
+from engine.planning.services.items import Assigned, BackendsItem, NetworkItem
+
+ENDPOINTS, OVERLAY_PEERS = "endpoint_table", "overlay_peer_table"
+
+
+class EndpointRecord(Message, frozen=True):
+    """Without `ingress_ports`, which only endpoints on the ingress network have. The mesh here needs none."""
+
+    FIELDS: ClassVar[str] = (
+        "name=1:s service_name=2:s service_id=3:s virtual_ip=4:s endpoint_ip=5:s aliases=7:*s task_aliases=8:*s "
+        "service_disabled=9:t"
+    )
+    name: str = ""
+    service_name: str = ""
+    service_id: str = ""
+    virtual_ip: str = ""
+    endpoint_ip: str = ""
+    aliases: tuple[str, ...] = ()
+    task_aliases: tuple[str, ...] = ()
+    service_disabled: bool = False
+
+
+class PeerRecord(Message, frozen=True):
+    FIELDS: ClassVar[str] = "endpoint_ip=1:s endpoint_mac=2:s tunnel_endpoint_ip=3:s"
+    endpoint_ip: str = ""
+    endpoint_mac: str = ""
+    tunnel_endpoint_ip: str = ""
+
+
+class Entry(NamedTuple):
+    owner: NodeID
+    record: EndpointRecord | PeerRecord
+
+
+def node_addresses(assigned: Assigned) -> dict[NodeID, str]:
+    return {key: peer.address for key, peer in assigned.cluster.peers.items()}
+
+
+def tables_of(assigned: Assigned, reference: str) -> dict[str, dict[str, Entry]]:
+    """Return the tables of a network by name; none if the node does not have it. reference: its id or name. The key of
+    an entry is its IPv4 address, because the id of an endpoint does not leave its node."""
+    networks = [item.network for item in assigned.all(NetworkItem).values() if item.network.vni]
+    network = next((each for each in networks if reference in (each.id, each.name)), None)
+    if network is None:
+        return {}
+    nodes, endpoints, peers = node_addresses(assigned), {}, {}
+    for owner, record, mac in _members(assigned, network):
+        address = record.endpoint_ip
+        endpoints[address] = Entry(owner, record)
+        if not network.settings.driver_record.is_plugin:
+            length = next(pool.subnet.partition("/")[2] for pool in network.pools if overlap(pool.subnet, address))
+            peer = PeerRecord(f"{address}/{length}", mac or mac_address(address, b""), nodes.get(owner, ""))
+            peers[address] = Entry(owner, peer)
+    return {ENDPOINTS: endpoints, OVERLAY_PEERS: peers}
+
+
+def _members(assigned: Assigned, network: SwarmNetworkState) -> Iterator[tuple[NodeID, EndpointRecord, str]]:
+    """Yield each with its node, and with the MAC address that its user chose."""
+    for key, service in assigned.all(BackendsItem).items():
+        for task in service.backends if service.network_id == network.id else ():
+            record = EndpointRecord(
+                name="".join(task.names[:1]),
+                service_name=service.names[0],
+                service_id=key.partition("/")[2],
+                virtual_ip="".join(service.vips[:1]),
+                endpoint_ip=task.addresses[0],
+                aliases=service.names[1:],
+                task_aliases=task.names[1:],
+                service_disabled=not task.serves,
+            )
+            yield task.node_id, record, ""
+    for guest in (each for each in network.guests.values() if each.addresses):
+        record = EndpointRecord("".join(guest.names[:1]), endpoint_ip=guest.addresses[0], task_aliases=guest.names[1:])
+        yield guest.node_id, record, guest.mac_address
