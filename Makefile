@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/runtime/supervisor/runner
-PACKAGES := python3-venv busybox-static nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
+PACKAGES := python3-venv busybox-static netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
 
 .PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services stack crash-swarm guest hunt
 
