@@ -135,6 +135,8 @@ def _of_others(event: Event) -> str:
             return f"ended with {exit_words(event.exit_code)}" + (f": {event.error}" if event.error else "")
         case image.ImageAdded():
             return f"added{f' by {event.origin}' if event.origin else ''}, layers: {len(event.layers)}"
+        case image.ImageBuilt():
+            return f"made by the build {event.build}"
         case image.ImageTagged():
             return f"tagged {familiar(event.reference)}"
         case image.ImageUntagged():

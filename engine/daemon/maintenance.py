@@ -27,7 +27,9 @@ from engine.projections.views import Views
 def run(name: str, given: argparse.Namespace, config: DaemonConfig) -> None:
     """Raises ConfigError."""
     if name == "import-docker":
-        import_docker(Path(given.root), unix_socket(config))
+        import_docker(
+            Path(given.root), unix_socket(config), Path(given.containerd_root) if given.containerd_root else None
+        )
     elif name == "restore":
         config, id_map = bootstrap.remapped(config)
         with roots.held(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):

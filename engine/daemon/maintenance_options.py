@@ -28,6 +28,8 @@ def parser(name: str) -> argparse.ArgumentParser:
     if name == "import-docker":
         command.usage += " [ROOT]"
         command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
+        about = "with containerd's image store: its root, if that is neither in ROOT nor beside it"
+        command.add_argument("--containerd-root", default="", metavar="FOLDER", help=about)
     elif name == "restore":
         command.usage += " [--force] BACKUP"
         command.add_argument("backup", metavar="BACKUP", help="its folder")

@@ -16,17 +16,19 @@ _BUCKET = struct.Struct("<Q8x")  # root page; 0 if the page follows inline
 _MAGIC, _IS_BRANCH = 0xED0CDAED, 1
 
 
-def bucket(database: bytes, name: bytes) -> dict[bytes, bytes]:
-    """Return the entries of a top-level bucket; none if it does not exist. Raises ValueError for a damaged file."""
+def bucket(database: bytes, *path: bytes) -> dict[bytes, bytes]:
+    """Return the entries of a nested bucket; none if it does not exist. Raises ValueError for a damaged file."""
     data = memoryview(database)
     try:
         size = _META.unpack_from(data, _PAGE.size)[1]
         _, root = max(_roots(data, size))
-        header = next((value for key, value in _entries(data, size, data[root * size :]) if key == name), None)
-        if header is None:
-            return {}
-        (root,) = _BUCKET.unpack_from(header)
-        page = data[root * size :] if root else header[_BUCKET.size :]
+        page = data[root * size :]
+        for name in path:
+            header = next((value for key, value in _entries(data, size, page) if key == name), None)
+            if header is None:
+                return {}
+            (root,) = _BUCKET.unpack_from(header)
+            page = data[root * size :] if root else header[_BUCKET.size :]
         return {bytes(key): bytes(value) for key, value in _entries(data, size, page)}
     except (struct.error, ValueError) as error:
         raise ValueError("not a valid bbolt database") from error

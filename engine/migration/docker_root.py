@@ -1,4 +1,5 @@
-"""Reads the data root of a dockerd with the storage driver overlay2, and describes its objects as requests of the API.
+"""Reads the data root of a dockerd with overlay2 or containerd's image store, and describes its objects as requests of
+the API.
 
 Opens every file read-only. Methods raise one of UNREADABLE. Source: moby daemon/internal/{image,layer},
 daemon/container, daemon/volume, daemon/libnetwork/network.go; github.com/vbatts/tar-split.
@@ -14,12 +15,14 @@ import json
 import os
 import tarfile
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from engine.config.daemon import ConfigError
 from engine.migration import bolt
+from engine.migration.containerd_root import ContainerdRoot
 
 Document = dict[str, Any]
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, EOFError, zlib.error)
@@ -29,15 +32,24 @@ _FILE = 1
 
 
 class DockerRoot:
-    def __init__(self, path: Path) -> None:
+    """containerd: its root; by default that of the one which dockerd starts itself, or the folder beside `path`."""
+
+    def __init__(self, path: Path, containerd: Path | None = None) -> None:
         self.path, self._images = path, path / "image/overlay2"
+        self._places = [containerd] if containerd else [path / "containerd/daemon", path.parent / "containerd"]
+
+    @cached_property
+    def _containerd(self) -> ContainerdRoot:
+        return max(map(ContainerdRoot, self._places), key=ContainerdRoot.exists)
 
     def check(self) -> None:
         """Raises ConfigError if this is no such root, or if its dockerd runs."""
-        if not (self._images / "repositories.json").is_file():
+        drivers = {file.parent.name for file in self.path.glob("image/*/repositories.json")}
+        has_store = "overlay2" in drivers if drivers else self._containerd.exists()
+        if not has_store or not (self.path / "volumes/metadata.db").is_file():
             raise ConfigError(
-                f"{self.path} is not a data root of dockerd with the storage driver overlay2. From the containerd "
-                "image store, move images with `docker save` and `docker load`"
+                f"{self.path} is not a data root of dockerd with overlay2 or with containerd's image store, whose "
+                "place --containerd-root names. From others, move images with `docker save` and `docker load`"
             )
         with open(self.path / "volumes/metadata.db", "rb") as file:
             try:
@@ -46,7 +58,12 @@ class DockerRoot:
                 raise ConfigError(f"a dockerd runs on {self.path}: stop it first") from error
 
     def images(self) -> dict[str, list[str]]:
-        """Return the tags of each image by its id, without the nameless steps of builds that no container uses."""
+        """Return the tags of each image by its id. A Docker that has changed its store has images in both."""
+        has_classic = (self._images / "repositories.json").is_file()
+        return self._containerd.images() | (self._classic_images() if has_classic else {})
+
+    def _classic_images(self) -> dict[str, list[str]]:
+        """Leaves out the nameless steps of builds that no container uses."""
         found: dict[str, list[str]] = {
             f"sha256:{name}": [] for name in sorted(os.listdir(self._images / "imagedb/content/sha256"))
         }
@@ -59,18 +76,24 @@ class DockerRoot:
 
     def image_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         """Yield what `docker save` would. The layers have their original bytes, so the image keeps its id."""
+        if image_id in self._containerd.images():
+            for name, content in self._containerd.layout(image_id, tags):
+                yield from _member(name, [content])
+        else:
+            yield from self._classic_archive(image_id, tags)
+        yield bytes(2 * tarfile.BLOCKSIZE)
+
+    def _classic_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         config = (self._images / "imagedb/content" / image_id.replace(":", "/")).read_bytes()
         chain, layers = "", []
         for diff_id in json.loads(config)["rootfs"].get("diff_ids") or ():
             chain = f"sha256:{hashlib.sha256(f'{chain} {diff_id}'.encode()).hexdigest()}" if chain else diff_id
             layers.append(f"{chain.partition(':')[2]}/layer.tar")
             parts = list(self._parts(self._images / "layerdb" / chain.replace(":", "/")))
-            size = sum(len(part) if isinstance(part, bytes) else part.lstat().st_size for part in parts)
-            yield from _member(layers[-1], size, _joined(parts))
+            yield from _member(layers[-1], parts)
         manifest = json.dumps([{"Config": "config.json", "RepoTags": tags, "Layers": layers}]).encode()
         for name, body in (("config.json", config), ("manifest.json", manifest)):
-            yield from _member(name, len(body), [body])
-        yield bytes(2 * tarfile.BLOCKSIZE)
+            yield from _member(name, [body])
 
     def _parts(self, layer: Path) -> Iterator[bytes | Path]:
         files = self._diff(layer / "cache-id").resolve()
@@ -116,6 +139,8 @@ class DockerRoot:
 
     def written_by(self, container: Document) -> Path:
         """Return the upper directory of a container."""
+        if container["Driver"] == "overlayfs":
+            return self._containerd.written_by(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
 
 
@@ -174,9 +199,9 @@ def _joined(parts: Iterable[bytes | Path]) -> Iterator[bytes]:
                 yield chunk
 
 
-def _member(name: str, size: int, chunks: Iterable[bytes]) -> Iterator[bytes]:
+def _member(name: str, parts: Sequence[bytes | Path]) -> Iterator[bytes]:
     header = tarfile.TarInfo(name)
-    header.size = size
+    header.size = sum(len(part) if isinstance(part, bytes) else part.lstat().st_size for part in parts)
     yield header.tobuf()
-    yield from chunks
-    yield bytes(-size % tarfile.BLOCKSIZE)
+    yield from _joined(parts)
+    yield bytes(-header.size % tarfile.BLOCKSIZE)

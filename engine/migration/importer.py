@@ -24,9 +24,9 @@ from engine.printable import printable
 IMPORTED, EXISTS = "imported", "exists already"
 
 
-def import_docker(path: Path, socket: str) -> None:
+def import_docker(path: Path, socket: str, containerd: Path | None = None) -> None:
     """Print a line for each object. Raises ConfigError at the end if one has failed."""
-    root, failed = DockerRoot(path), 0
+    root, failed = DockerRoot(path, containerd), 0
     root.check()
     transport, patience = httpx.HTTPTransport(uds=socket), httpx.Timeout(None, connect=10)
     with httpx.Client(transport=transport, base_url="http://localhost", timeout=patience) as client:
@@ -107,8 +107,9 @@ class _Import:
             raise ValueError("Docker has not stopped it")
         if any(point["Name"] in self._unfinished_volumes for point in (kept.get("MountPoints") or {}).values()):
             raise ValueError("one of its volumes was not imported")
-        if self._get(f"/images/{body['Image']}/json").get("Id") != kept["Image"]:
-            body["Image"] = kept["Image"]  # the name has moved to another image
+        image = (kept.get("ImageManifest") or {}).get("digest") or kept["Image"]
+        if self._get(f"/images/{body['Image']}/json").get("Id") != self._get(f"/images/{image}/json").get("Id"):
+            body["Image"] = image  # the name has moved to another image
         self._client.delete(f"/containers/{staged}")
         _checked(self._client.post("/containers/create", params={"name": staged}, json=body))
         self._client.head(f"/containers/{staged}/archive?path=/")  # makes its read-write layer

@@ -11,9 +11,11 @@ from pathlib import Path
 import pytest
 
 from engine.migration import bolt
+from engine.migration.containerd_root import ContainerdRoot
 from tests.support.dockerd import running_dockerd
 from tests.support.engine import COMMAND_S, ROOT, Engine
-from tests.support.images import write_docker_archive
+from tests.support.images import busybox_layer, image_of, write_docker_archive
+from tests.support.registry import tool
 
 pytestmark = pytest.mark.root
 ONCE = (
@@ -25,6 +27,14 @@ ONCE = (
 def fingerprint(root: Path) -> bytes:
     script = "find . -printf '%p %m %U %s %T@ %C@\\n' | sort; find . -type f -exec cksum {} + | sort"
     return subprocess.check_output(["sh", "-c", script], cwd=root)
+
+
+def stored_in_containerd(home: Path) -> str:
+    """Make an image and a snapshot where a newer dockerd would. Returns the command that mounts the snapshot."""
+    ctr = [tool("ctr"), "--address", f"{home}/exec/containerd/containerd.sock", "--namespace", "moby"]
+    archive = image_of(busybox_layer(), Env=["STORE=containerd"]).docker_archive("newer:1")
+    subprocess.run([*ctr, "images", "import", "--no-unpack", "-"], input=archive, check=True)
+    return subprocess.check_output([*ctr, "snapshots", "prepare", "--target", "/mnt", "one"], text=True)
 
 
 def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
@@ -52,13 +62,14 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
                 docker.out(
                     "create", "--name=side", "--net=container:web", "--volumes-from=web", "busybox", "ls", "/cache"
                 )
+                upper = stored_in_containerd(home)
                 assert "stop it first" in imported().stderr
         finally:
             subprocess.run(["ip", "netns", "delete", elsewhere], check=True)
         before = fingerprint(home / "data")
         engine.start()
         done = imported()
-        assert (done.returncode, done.stdout.count(": imported\n")) == (0, 9), done.stdout + done.stderr
+        assert (done.returncode, done.stdout.count(": imported\n")) == (0, 10), done.stdout + done.stderr
 
         assert engine.out("inspect", "-f", "{{.Id}}", "app:1") == image
         assert engine.out("inspect", "-f", "{{.Labels.team}}", "data", "shop") == "shop\nshop"
@@ -69,7 +80,9 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
         networks = engine.json("/containers/web/json")["NetworkSettings"]["Networks"]
         assert (sorted(networks), networks["shop"]["IPAddress"]) == (["back", "shop"], "10.77.0.9")
         assert (engine.out("logs", "web"), engine.out("start", "-a", "side")) == ("first run", "file")
-        assert imported().stdout.count("exists already") == 9
+        assert engine.out("run", "--rm", "newer:1", "sh", "-c", "echo $STORE") == "containerd"
+        assert f"{ContainerdRoot(home / 'data/containerd/daemon').written_by('one')} " in upper
+        assert imported().stdout.count("exists already") == 10
         assert fingerprint(home / "data") == before
         damaged_databases_are_refused((home / "data/network/files/local-kv.db").read_bytes())
 

@@ -13,6 +13,9 @@ from pathlib import Path
 from tests.support.engine import COMMAND_S, START_S
 from tests.support.registry import TOOLS, tool
 
+ALONE = '[ ! -S /run/containerd/containerd.sock ] || mount -t tmpfs none /run/containerd; exec "$@"'
+"""Hides the host's containerd, so that dockerd starts its own."""
+
 
 class Dockerd:
     def __init__(self, socket: Path, config: Path) -> None:
@@ -40,7 +43,8 @@ def running_dockerd(namespace: str, directory: Path, *flags: str) -> Iterator[Do
     socket, log = directory / "docker.sock", directory / "log"
     directory.mkdir(parents=True, exist_ok=True)
     command = [
-        "nsenter", f"--net=/run/netns/{namespace}", "unshare", "-m", tool("dockerd"), "-H", f"unix://{socket}",
+        "nsenter", f"--net=/run/netns/{namespace}", "unshare", "-m", "sh", "-ec", ALONE, "sh",
+        tool("dockerd"), "-H", f"unix://{socket}",
         "--data-root", str(directory / "data"), "--exec-root", str(directory / "exec"), "--pidfile",
         str(directory / "pid"), "--bridge=none", "--iptables=false", "--ip6tables=false", *flags,
     ]  # fmt: skip
