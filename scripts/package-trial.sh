@@ -55,7 +55,7 @@ if [ $# = 0 ]; then
     for part in ${PARTS-first second third fourth}; do
         boot=
         case $part in
-        first) rm -f "$trial/data.img" && mkfs.ext4 -q "$trial/data.img" 256M ;;
+        first) rm -f "$trial/data.img" && mkfs.ext4 -q "$trial/data.img" 512M ;;
         second) [ -z "$failed" ] || continue ;;
         fourth) boot=--cold=security=selinux ;;
         esac
