@@ -260,6 +260,34 @@ def test_the_credentials_of_a_registry_reach_the_node_sealed(node: Engine, tmp_p
     assert not any(b"open-sesame" in file.read_bytes() for file in node.data_root.glob("**/*.db*"))
 
 
+def test_the_engine_records_the_digest_for_old_clients(node: Engine, tmp_path: Path) -> None:
+    """SWM-10."""
+    with standing_in(node.name), running_registry(tmp_path) as registry:
+        registry.push("here", "latest", image_of(busybox_layer()))
+        for name in ("here", "absent"):
+            template = {"ContainerSpec": {"Image": f"{registry.address}/{name}"}}
+            spec = {"Name": name, "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 0}}}
+            _, answer = node.request("POST", "/v1.29/services/create", spec)
+            assert ("Warnings" in json.loads(answer)) == (name == "absent")
+            assert (":latest@sha256:" in node.out("service", "inspect", name)) == (name == "here")
+
+
+def test_a_guest_is_connected_again_with_other_settings(node: Engine) -> None:
+    """SWM-24."""
+    node.cli("network", "create", "-d", "overlay", "--attachable", "--subnet", "10.8.0.0/24", "again")
+    node.cli("create", "--name", "guest", "--network", "again", "busybox", "sleep", "999")
+    connect = ("network", "connect", "again", "guest")
+    assert "with other addresses" in node.cli(*connect, "--ip=10.8.0.9", check=False).stderr
+    node.cli(*connect, "--alias=new")
+    node.cli("start", "guest")
+    assert "10.8.0.2" in node.out("exec", "guest", "nslookup", "-type=a", "new.")
+    assert "guest is already attached" in node.cli(*connect, check=False).stderr
+    node.cli("network", "disconnect", "again", "guest")
+    node.cli(*connect, "--ip=10.8.0.9")
+    assert "10.8.0.9" in node.out("exec", "guest", "ip", "address")
+    node.cli("rm", "-f", "guest")
+
+
 def test_services_use_networks_of_local_drivers(node: Engine) -> None:
     """NET-40."""
     node.cli("network", "create", "--config-only", "--subnet", "172.30.9.0/24", "here")

@@ -199,6 +199,8 @@ def test_an_overlay_has_several_subnets_and_guests_with_their_own_mac_address(ho
     worker.cli(*run, mac.upper(), "--name", "guest", "busybox", "sleep", "999")
     worker.wait_for(lambda: answers(worker, "guest", "web", 1) == {"task"})
     assert mac in manager.out("exec", container(task), "cat", "/proc/net/arp")
+    usage = manager.json("/v1.52/networks/wide")["Status"]["IPAM"]["Subnets"]
+    assert list(usage.values()) == [{"IPsInUse": 4, "DynamicIPsAvailable": 0}] * 3
     for other, words in (
         (mac, "already in use"),
         ("02:42:0a:07:02:02", "reserved for"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Iterable
 
@@ -15,6 +16,7 @@ from engine.aggregates.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
 from engine.aggregates.task import Phase, TaskState
 from engine.aggregates.values.cluster import ID_BYTES, new_id
+from engine.aggregates.values.reference import parse
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.aggregates.values.service import Revision, ServiceID, ServiceSpec
 from engine.api.context import ApiContext, SwarmManager
@@ -24,6 +26,7 @@ from engine.api.http.request import EngineRequest
 from engine.api.params import Query, cause_of, forgiven_credentials
 from engine.api.shapes.services import ServiceShapes, Shape, desired_state, node_of
 from engine.api.shapes.swarm import matches_labels
+from engine.errors import PortError
 from engine.planning import random_names
 from engine.planning.services.draft import Freshness
 from engine.planning.services.networks import NODE_NETWORKS
@@ -35,6 +38,8 @@ DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)
 PLANNED_S = 1.0
 """A client that inspects its service at once should see ports and tasks, so `create` waits this long for them."""
 TASKS_AT_ONCE = 500
+CLIENTS_PIN_SINCE = (1, 30)
+REGISTRY_S = 20.0
 
 
 class ServiceOperations:
@@ -44,6 +49,7 @@ class ServiceOperations:
         self._context = context
         self._manager = manager
         self._views = manager.views
+        self.warnings: list[str] = []
         self.shapes = ServiceShapes(manager.views, manager.open)
 
     def find(self, reference: str) -> ServiceState:
@@ -100,6 +106,7 @@ class ServiceOperations:
     async def create(self, request: EngineRequest) -> ServiceID:
         entropy, spec = self._context.entropy, await decode_body(request, ServiceSpec)
         spec = self._checked(replace(spec, name=spec.name or random_names.generate(entropy.below)))
+        spec = await self._pinned(spec, request)
         service_id = ServiceID(new_id(entropy.token(ID_BYTES)))
         await self._manager.execute(
             ReserveName(kind=NameKind.SERVICE, name=spec.name, owner=service_id),
@@ -126,7 +133,8 @@ class ServiceOperations:
             )
         command: Command = RollBackService(service_id=service.id, at=at, version=version)
         if rollback == "none":
-            revision = self._sealed(self._checked(spec, service.id), request, service.revisions.values())
+            spec = await self._pinned(self._checked(spec, service.id), request)
+            revision = self._sealed(spec, request, service.revisions.values())
             revision = replace(revision, auth=revision.auth or service.revisions[source].auth)
             command = UpdateService(service_id=service.id, at=at, version=version, revision=revision)
         elif service.previous:
@@ -153,6 +161,21 @@ class ServiceOperations:
                     "swarm can be used, such as those created with the overlay driver.",
                 )
         return resolved_spec(self._views, spec, service_id)
+
+    async def _pinned(self, spec: ServiceSpec, request: EngineRequest) -> ServiceSpec:
+        """Add the digest that the image's tag has now, for clients that do not do it themselves (`QueryRegistry`)."""
+        image = spec.container.image
+        if request.api_version >= CLIENTS_PIN_SINCE or not image or "sha256:" in image:
+            return spec
+        reference = parse(image).with_default_tag()
+        with trio.move_on_after(REGISTRY_S), contextlib.suppress(PortError, Rejected):
+            found = await self._context.ports.registry.manifest(reference, forgiven_credentials(request), to_pull=False)
+            return spec.with_container(replace(spec.container, image=f"{reference.familiar}@{found.descriptor.digest}"))
+        self.warnings.append(
+            f"image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} "
+            "independently,\npossibly leading to different nodes running different\nversions of the image.\n"
+        )
+        return spec
 
     def _sealed(self, spec: ServiceSpec, request: EngineRequest, earlier: Iterable[Revision] = ()) -> Revision:
         manager, credentials = self._manager, forgiven_credentials(request)

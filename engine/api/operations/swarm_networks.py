@@ -20,6 +20,7 @@ from engine.errors import PortError
 from engine.planning import config_networks, ipam
 from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.networks import PREDEFINED_NAMES
+from engine.planning.services.allocator import taken_addresses
 from engine.planning.services.networks import NODE_NETWORKS, create_swarm_network, data_address, remove_swarm_network
 
 logger = logging.getLogger("ishmael.plugins")
@@ -51,6 +52,11 @@ class SwarmNetworks:
             network_id=network.id, settings=network.settings
         )
         return replace(copy, status=NetworkStatus.READY, created_at=network.created_at)
+
+    def addresses(self, network_id: str) -> set[str]:
+        """Return those of tasks, services and guests on all nodes."""
+        network = self._views.networks.get(network_id)
+        return taken_addresses(self._views, network) if network is not None else set()
 
     def details(self, network_id: str, *, verbose: bool) -> dict[str, object]:
         """Return the nodes that have the network, and with `verbose` its services."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
@@ -97,7 +97,8 @@ def blueprint(context: ApiContext) -> Blueprint:
         state = await verbs.find_anywhere(name, query.text("scope"))
         swarm = await verbs.swarm() if state.settings.of_swarm else None
         details = swarm.details(state.network_id, verbose=query.flag("verbose")) if swarm is not None else {}
-        return json_response(verbs.inspected(state) | details)
+        elsewhere = swarm.addresses(state.network_id) if swarm is not None else ()
+        return json_response(verbs.inspected(state, elsewhere) | details)
 
     @routes.delete("/networks/<path:name>")
     async def delete(name: str) -> Response:
@@ -175,10 +176,10 @@ class NetworkRoutes:
         local = self._context.views.networks
         return list(local) if swarm is None else [*(each for each in local if not each.settings.of_swarm), *swarm.all()]
 
-    def inspected(self, state: NetworkState) -> dict[str, object]:
+    def inspected(self, state: NetworkState, elsewhere: Iterable[str] = ()) -> dict[str, object]:
         containers = self._context.views.containers
         names = {str(owner): held.name for owner in state.endpoints if (held := containers.get(owner)) is not None}
-        return shapes.inspect(state, names, request.api_version)
+        return shapes.inspect(state, names, request.api_version, elsewhere)
 
     async def filtered(self, filters: Filters) -> list[NetworkState]:
         """NET-02. Names match as regular expressions, ids by prefix."""
@@ -239,13 +240,22 @@ class NetworkRoutes:
         intent = ConnectContainer(
             container_id=container.container_id, at=self._context.clock.now_ns(), attachment=attachment
         )
+        container = await at_rest(self._context, container.container_id)
         commands = transactions.connect(
-            await at_rest(self._context, container.container_id),
+            container,
             intent,
             network.network_id,
             endpoint_ids=self._context.entropy.hex_id,
             seed=self._context.entropy.token,
         )
+        if network.settings.of_swarm and any(each.name == attachment.name for each in container.networks):
+            # As in moby, a stopped container gets the new settings on a swarm's network, unlike on a local one.
+            if container.alive:
+                raise Rejected(Reason.CONFLICT, f"{container.name} is already attached to network {attachment.name}")
+            leave = DisconnectContainer(
+                container_id=container.container_id, at=intent.at, network_id=network.network_id, name=attachment.name
+            )
+            commands = (leave, *commands)
         await self._context.application.execute(*commands, cause=cause)
         state = await self._container_settled(
             container.container_id,

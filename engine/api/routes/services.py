@@ -38,7 +38,9 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.post("/services/create")
     async def create() -> Response:
-        return json_response({"ID": await (await _operations(context)).create(current_request())}, 201)
+        operations = await _operations(context)
+        created = {"ID": await operations.create(current_request())}
+        return json_response(created | ({"Warnings": operations.warnings} if operations.warnings else {}), 201)
 
     @routes.get("/services/<reference>")
     async def inspect(reference: str) -> Response:
@@ -48,8 +50,9 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.post("/services/<reference>/update")
     async def update(reference: str) -> Response:
         version = version_of(Query.of(request), "service")
-        await (await _operations(context)).update(reference, version, current_request())
-        return json_response({"Warnings": None})
+        operations = await _operations(context)
+        await operations.update(reference, version, current_request())
+        return json_response({"Warnings": operations.warnings or None})
 
     @routes.delete("/services/<reference>")
     async def remove(reference: str) -> Response:

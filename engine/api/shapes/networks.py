@@ -6,7 +6,7 @@ Source: Engine API `NetworkSummary`, `NetworkInspect`; moby daemon/network.go.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -56,12 +56,17 @@ def summary(state: NetworkState, version: ApiVersion) -> dict[str, Any]:
     return shape
 
 
-def inspect(state: NetworkState, names: Mapping[str, str], version: ApiVersion) -> dict[str, Any]:
-    """`GET /networks/{id}`. names: container id -> name, for containers with an endpoint."""
+def inspect(
+    state: NetworkState, names: Mapping[str, str], version: ApiVersion, elsewhere: Iterable[str] = ()
+) -> dict[str, Any]:
+    """`GET /networks/{id}`. names: container id -> name, for containers with an endpoint. elsewhere: the addresses
+    that a swarm has allocated."""
     containers = {owner: attachment(held, names.get(owner, "")) for owner, held in state.endpoints.items()}
     shape = {**summary(state, version), "Containers": containers}
     if version >= (1, 52):
-        shape["Status"] = {"IPAM": {"Subnets": {pool.subnet: usage(pool, state) for pool in _allocated(state)}}}
+        held = {address for each in state.endpoints.values() for address in (each.ipv4_address, each.ipv6_address)}
+        held = held.union(elsewhere) - {""}
+        shape["Status"] = {"IPAM": {"Subnets": {pool.subnet: usage(pool, held) for pool in _allocated(state)}}}
     return shape
 
 
@@ -101,13 +106,13 @@ def with_prefix(address: str, prefix_length: int) -> str:
     return f"{address}/{prefix_length}" if address else ""
 
 
-def usage(pool: Pool, state: NetworkState) -> dict[str, int]:
+def usage(pool: Pool, addresses: Iterable[str]) -> dict[str, int]:
     """Return how many addresses are taken (including network, broadcast, gateway and auxiliary ones), and how many are
     free. Numbers beyond 64 bits, as for a /64, become the maximum."""
     subnet = ipaddress.ip_network(pool.subnet, strict=False)
     chosen = ipaddress.ip_network(pool.ip_range, strict=False) if pool.ip_range else subnet
     ends = {str(subnet.network_address)} | ({str(subnet.broadcast_address)} if subnet.version == 4 else set())
-    held = {held.ipv6_address if subnet.version == 6 else held.ipv4_address for held in state.endpoints.values()}
+    held = {address for address in addresses if ipaddress.ip_address(address) in subnet}
     taken = {address for address in held | ends | {pool.gateway} | set(pool.auxiliary.values()) if address}
     in_range = sum(ipaddress.ip_address(address) in chosen for address in taken)
     cap = (1 << 64) - 1

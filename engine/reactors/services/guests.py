@@ -28,6 +28,8 @@ from engine.reactors.services.router import Router
 from engine.reactors.services.waiting import Notifier
 
 ATTACH_S = 20.0
+RELEASE_S = 5.0
+"""A container that was just disconnected waits this long for the release of its addresses, to be able to get others."""
 ALIASES_MAX = NAMES_MAX - 3
 """A container also has its name, its short id and its hostname."""
 
@@ -53,6 +55,9 @@ class Guests:
         wanted = tuple(each[:ADDRESS_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
         config = replace(config, mac_address=config.mac_address and parse_mac_address(config.mac_address))
         report = GuestReport(network[:NAME_LENGTH_MAX], container_id, wanted, mac_address=config.mac_address)
+        with trio.move_on_after(RELEASE_S):
+            while any(each.has_left and each.container_id == container_id for each in self.reports()):
+                await self._changed.next.wait()
         self._asked[report] = None
         self._changed.notify()
         try:
@@ -69,10 +74,12 @@ class Guests:
             if not network.vni:
                 return {network.name: config}
             require(len(config.aliases or ()) <= ALIASES_MAX, f"at most {ALIASES_MAX} aliases are allowed")
-            if network.guests[report.container_id].mac_address != config.mac_address:
-                raise Rejected(Reason.CONFLICT, f"the container is on network {network.name} with another MAC address")
+            guest = network.guests[report.container_id]
+            if guest.mac_address != config.mac_address or {*report.wanted} - {*guest.wanted, *guest.addresses}:
+                words = f"the container is already attached to network {network.name}, with other addresses"
+                raise Rejected(Reason.CONFLICT, words)
             outward = {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)} if network.needs_gateway else {}
-            return {network.name: with_addresses(config, network.guests[report.container_id].addresses), **outward}
+            return {network.name: with_addresses(config, guest.addresses), **outward}
         raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")
 
     def _admitted(self, report: GuestReport) -> SwarmNetworkState | None:
