@@ -198,9 +198,10 @@ async def test_the_mesh_routes_ipv6_where_the_host_allows_it(case: str) -> None:
 
 async def test_ipv6_in_the_mesh_opens_no_other_way() -> None:
     async with open_world() as world:
-        gateway = await world.network(18)
+        gateway = await world.network(18, name="docker_gwbridge")
         task = await world.container(gateway, 2)
         overlays, _ = await publish_ipv6(world, gateway, task)
+        await world.networking.networks.create(gateway)  # as at a restart of the engine
         assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS6, 8080, within_s=30) == f"80 {OUTSIDE_ADDRESS6}"
         assert not await world.reaches(world.outside_fd, IPV6.of_task(task.joins[0].endpoint), 83)
         with pytest.raises(OSError, match="unreachable"):

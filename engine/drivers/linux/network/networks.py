@@ -19,6 +19,7 @@ from engine.aggregates.values.interfaces import HostInterface
 from engine.aggregates.values.network_drivers import (
     BRIDGE,
     BRIDGED,
+    GATEWAY_NETWORK,
     HOST,
     MTU_OPTION,
     NULL,
@@ -290,7 +291,7 @@ class LinuxNetworks:
             words = f"an MTU of {mtu} is too small for IPv6, which needs {_IPV6_MTU_MIN}"
             raise PortError("create", words, fault=Fault.INVALID)
         present = {address for address, _ in links.addresses_of(route, bridge.index, link_local=True)}
-        namespaces.ensure_sysctls(self._settings(spec, bridge.name, has_ipv6=has_ipv6))
+        namespaces.ensure_sysctls(self._settings(spec, bridge, has_ipv6=has_ipv6))
         requests = []
         for address, prefix_length in host_addresses(spec):
             if str(ipaddress.ip_address(address)) not in present:
@@ -299,19 +300,20 @@ class LinuxNetworks:
         if has_ipv6:
             self._kernel.enable_ipv6_forwarding()
 
-    def _settings(self, spec: NetworkSpec, bridge: str, *, has_ipv6: bool) -> dict[str, str]:
+    def _settings(self, spec: NetworkSpec, bridge: Link, *, has_ipv6: bool) -> dict[str, str]:
         """Return the sysctls of a bridge. route_localnet: DNAT sends 127.0.0.1 of the host to containers. Only the
         engine's rules prevent containers from using the opposite way, so without rules it is off. accept_ra: a
         container that advertises itself as a router must not become the host's (CVE-2020-13401)."""
-        name = bridge.replace(".", "/")
+        name = bridge.name.replace(".", "/")
         settings = {f"net.ipv4.conf.{name}.route_localnet": "1" if self._kernel.options.firewall else "0"}
         if spec.driver == OVERLAY.name:  # The host answers for none of its addresses there.
             settings = {f"net.ipv4.conf.{name}.arp_ignore": "8"}
         # An interface with an MTU below 1280 has neither IPv6 nor settings for it.
-        if os.path.isdir(f"/proc/sys/net/ipv6/conf/{bridge}"):
+        if os.path.isdir(f"/proc/sys/net/ipv6/conf/{bridge.name}"):
             used = has_ipv6 and gateway_mode(spec, 6) != "isolated"
             settings[f"net.ipv6.conf.{name}.accept_ra"] = "0"
-            settings[f"net.ipv6.conf.{name}.disable_ipv6"] = "0" if used else "1"
+            if used or not (spec.name == GATEWAY_NETWORK and bridge.up):  # The routing mesh may be using it.
+                settings[f"net.ipv6.conf.{name}.disable_ipv6"] = "0" if used else "1"
         return settings
 
     def _remove(self, spec: NetworkSpec) -> None:

@@ -95,9 +95,11 @@ class LinuxOverlays:
             return mesh_ipv6.open_task(endpoint, ports) if self._has_ipv6 else frozenset()
 
         try:
-            return await self._kernel.links.call(admit, netns_fd=netns_fd)
+            if admitted := await self._kernel.links.call(admit, netns_fd=netns_fd):
+                await self._kernel.links.call(self._kernel.enable_ipv6_forwarding)  # before other nodes rely on it
         except OSError as error:
             raise PortError("admit IPv6", str(error), errno=error.errno or 0) from error
+        return admitted
 
     def _relay(self, ports: Mapping[str, MeshPort]) -> None:
         """Bind the ports for IPv6, and pass the clients that no rule takes on to the mesh of IPv4."""
@@ -289,7 +291,7 @@ class LinuxOverlays:
                 self._has_ipv6 = True
         if not self._has_ipv6 and (table in self._rules or self._opened_bridge):
             with _noted(problems, (), "remove IPv6 from the mesh"), contextlib.closing(Nftables()) as nft:
-                self._disconnect_ipv6()
+                self._disconnect_ipv6(mesh)
                 self._write(nft, table, rules.ipv6_mesh_rules(DataPath(), ()))
                 self._move_flows(IPV6, (), path.own)
 
@@ -301,7 +303,9 @@ class LinuxOverlays:
             mesh_ipv6.switch(MESH_LINK, on=True)
             self._route_to_nodes(link, IPV6, {peer.number: "" for peer in peers})
 
-    def _disconnect_ipv6(self) -> None:
+    def _disconnect_ipv6(self, mesh: Mesh | None) -> None:
+        if mesh is not None and not mesh.bridge_has_ipv6:
+            self._opened_bridge = mesh.bridge  # by an earlier engine, with other options
         if self._opened_bridge:
             with contextlib.suppress(FileNotFoundError):
                 mesh_ipv6.switch(self._opened_bridge, on=False)
