@@ -137,6 +137,18 @@ def test_the_mesh_keeps_the_address_of_a_client_with_ipv6(hosts: Hosts) -> None:
         engine.wait_for(lambda: ask(engine.name, address6(hosts, hosts[1]), 8080))
 
 
+def test_old_and_new_tasks_keep_their_own_target_while_an_update_changes_it(hosts: Hosts) -> None:
+    """SWM-12, NET-33."""
+    flags = "--replicas 2 -p 8080:80 -e VERSION=80 --update-delay 1h --update-order start-first".split()
+    create(hosts[0], "web", *flags, script=WEB.replace(":80", ":$VERSION"))
+    running(hosts[0], "web", 2)
+    change = "--env-add VERSION=81 --publish-rm 80 --publish-add 8080:81 --publish-add 8081:81".split()
+    hosts[0].cli("service", "update", "-d", *change, "web")
+    for address in map(hosts.address, hosts.engines):
+        for port, versions in ((8080, {"80", "81"}), (8081, {"81"})):
+            hosts[0].wait_for(lambda: {"".join(ask(hosts.switch, address, port)[1:2]) for _ in range(4)} == versions)
+
+
 def echo_through_each_node(hosts: Hosts, client: socket.socket, task: dict[str, Any]) -> None:
     """The replies are longer than the MTU."""
     six = client.family == socket.AF_INET6

@@ -115,8 +115,8 @@ async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
     async with open_world() as world:
         gateway, overlays = await world.network(18), world.networking.overlays()
         task = await world.container(gateway, 2)
-        local = (task.joins[0].endpoint,)
-        ports = tuple(MeshPort(protocol="tcp", port=port, target_port=port, local=local) for port in range(7000, 7100))
+        endpoint = task.joins[0].endpoint
+        ports = tuple(MeshPort(protocol="tcp", port=port, local=((endpoint, port),)) for port in range(7000, 7100))
         mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
         path = DataPath(own=DataPeer(1, HOST_ADDRESS), peers=(DataPeer(2, "10.99.0.3"),), port=4789, mesh=mesh)
         assert await overlays.apply(path) == {}
@@ -174,7 +174,7 @@ async def publish_ipv6(world: World, gateway: NetworkSpec, task: Container) -> t
     overlays, endpoint = world.networking.overlays(), task.joins[0].endpoint
     for port, address in ((80, "::"), (81, "::1"), (82, "0.0.0.0"), (83, "::")):
         await world.serve_tcp(task.netns_fd, port, address=address)
-    ports = tuple(MeshPort(protocol="tcp", port=port, target_port=80, local=(endpoint,)) for port in (8080, 8081))
+    ports = tuple(MeshPort(protocol="tcp", port=port, local=((endpoint, 80),)) for port in (8080, 8081))
     mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
     mesh = replace(mesh, ipv6_ports=ports, bridge_has_ipv6=bool(task.address6))
     assert await overlays.apply(DataPath(own=DataPeer(1, HOST_ADDRESS), port=4789, mesh=mesh)) == {}
@@ -243,7 +243,7 @@ async def test_a_host_keeps_the_route_that_its_router_has_advertised() -> None:
 async def test_a_node_without_a_key_takes_no_clients_for_an_encrypted_mesh() -> None:
     async with open_world() as world:
         gateway, overlays = await world.network(18), world.networking.overlays()
-        ports = (MeshPort(protocol="tcp", port=80, target_port=80, remote={2: 1}),)
+        ports = (MeshPort(protocol="tcp", port=80, remote={2: 1}),)
         mesh = Mesh(vni=4096, mtu=1390, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
         path = DataPath(own=DataPeer(1, HOST_ADDRESS), peers=(DataPeer(2, OUTSIDE_ADDRESS),), port=4789)
         assert "no WireGuard" in (await overlays.apply(replace(path, mesh=replace(mesh, is_encrypted=True))))["80/tcp"]

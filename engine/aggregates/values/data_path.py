@@ -36,13 +36,12 @@ class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
-    """A port that every node answers. local: the endpoints of this node's tasks on the gateway bridge. remote: how many
-    tasks each other node has, by its number."""
+    """A port that every node answers. local: the endpoints of this node's tasks on the gateway bridge, each with
+    its port. remote: how many tasks each other node has, by its number."""
 
     protocol: str
     port: int
-    target_port: int
-    local: tuple[Endpoint, ...] = ()
+    local: tuple[tuple[Endpoint, int], ...] = ()
     remote: Mapping[int, int] = {}
 
     @property

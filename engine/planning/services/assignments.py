@@ -23,7 +23,7 @@ from engine.aggregates.values.data_path import DataPeer
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.network_drivers import is_encrypted, over_ipv6, overlay_mtu
 from engine.aggregates.values.sealed import EncryptedValue
-from engine.aggregates.values.service import Revision, ServiceSpec
+from engine.aggregates.values.service import PortConfig, Revision, ServiceSpec
 from engine.planning.services.items import (
     PEERS,
     AnyItem,
@@ -165,16 +165,13 @@ def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int)
 
 def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, BackendsItem | PortsItem]:
     backends: dict[str, list[Backend]] = {network_id: [] for network_id in service.vips}
-    serving: Counter[NodeID] = Counter()
-    serving_ipv6: dict[str, Counter[NodeID]] = {}
+    serving: list[TaskState] = []
     for task in views.tasks.of(service.id):
         if not task.occupies:
             continue
         spec, serves = service.revisions[task.revision].spec, task.serves
         if serves and spec.needs_ingress:
-            serving[task.node_id] += 1
-            for target in task.seen.ipv6_ports:
-                serving_ipv6.setdefault(target, Counter())[task.node_id] += 1
+            serving.append(task)
         for network_id, addresses in task.addresses.items():
             names = _names(task, spec, views.nodes.get(task.node_id)) if task.is_wanted else ()
             backends.setdefault(network_id, []).append(Backend(task.node_id, addresses, names, serves))
@@ -192,8 +189,42 @@ def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, Backend
         subnets = tuple(
             pool.subnet for network in filter(None, map(views.networks.get, backends)) for pool in network.pools
         )
-        items[service.id] = PortsItem(ports=ports, serving=dict(serving), subnets=subnets, serving_ipv6=serving_ipv6)
+        items[service.id] = _ports_item(service, ports, serving, subnets)
     return items
+
+
+def _ports_item(
+    service: ServiceState, ports: tuple[PortConfig, ...], serving: list[TaskState], subnets: tuple[str, ...]
+) -> PortsItem:
+    former = {
+        revision: targets
+        for revision in sorted({task.revision for task in serving})
+        if (targets := _former_targets(ports, service.revisions[revision].spec))
+    }
+    item = PortsItem(
+        ports=ports, serving=Counter(task.node_id for task in serving), subnets=subnets, former_targets=former
+    )
+    changed, listening = set[str]().union(*former.values()), [task for task in serving if task.seen.ipv6_ports]
+
+    def count(tasks: list[TaskState], port: PortConfig, *, ipv6: bool = False) -> Counter[NodeID]:
+        return Counter(task.node_id for task in tasks if item.target_of(task, port, ipv6=ipv6))
+
+    return replace(
+        item,
+        serving_at={port.place: count(serving, port) for port in ports if port.place in changed},
+        serving_ipv6={port.place: found for port in ports if (found := count(listening, port, ipv6=True))},
+    )
+
+
+def _former_targets(ports: tuple[PortConfig, ...], spec: ServiceSpec) -> dict[str, int]:
+    """A target that the spec publishes under another number serves the new number too."""
+    own = [port for port in spec.endpoint.ports if port.is_ingress]
+    by_place, by_target = (
+        {each.place: each.target_port for each in own},
+        {each.target: each.target_port for each in own},
+    )
+    found = ((port, by_place.get(port.place) or by_target.get(port.target, 0)) for port in ports)
+    return {port.place: target for port, target in found if target != port.target_port}
 
 
 def _names(task: TaskState, spec: ServiceSpec, node: NodeState | None) -> tuple[str, ...]:

@@ -78,12 +78,23 @@ class BackendsItem(_Item, frozen=True, kw_only=True):
 
 class PortsItem(_Item, frozen=True, kw_only=True):
     """Key: the service's id. Its ports in the routing mesh. serving: how many tasks each node has. subnets: of the
-    networks of its tasks. serving_ipv6: how many of them answer IPv6, by the target of a port."""
+    networks of its tasks. serving_ipv6: how many of them answer IPv6, by the place of a port.
+
+    While an update changes the ports, a task keeps those of its own revision. former_targets: by revision and place,
+    where they differ; 0 if it lacks the port. serving_at: replaces `serving` at those places.
+    """
 
     ports: tuple[PortConfig, ...]
     serving: Mapping[NodeID, int]
     subnets: tuple[str, ...]
     serving_ipv6: Mapping[str, Mapping[NodeID, int]] = {}
+    former_targets: Mapping[int, Mapping[str, int]] = {}
+    serving_at: Mapping[str, Mapping[NodeID, int]] = {}
+
+    def target_of(self, task: TaskState, port: PortConfig, *, ipv6: bool = False) -> int:
+        """Return where a task takes the clients of a port; 0 if it does not."""
+        target = self.former_targets.get(task.revision, {}).get(port.place, port.target_port)
+        return 0 if ipv6 and f"{target}/{port.protocol}" not in task.seen.ipv6_ports else target
 
 
 class PeersItem(_Item, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from engine.aggregates.swarm_network import Guest, SwarmNetworkState
-from engine.aggregates.task import container_of
+from engine.aggregates.task import TaskState, container_of
 from engine.aggregates.values.bridge_options import BRIDGE_NAME
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
@@ -99,30 +99,17 @@ def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPe
     published, gateway = assigned.all(PortsItem), local.named(GATEWAY_NETWORK)
     if not published or gateway is None or not gateway.settings.pools:
         return None
-    endpoints: dict[str, list[Endpoint]] = {}
-    listening: dict[tuple[str, str], list[Endpoint]] = {}
+    here: dict[str, list[tuple[TaskState, Endpoint]]] = {}
     for item in assigned.all(TaskItem).values():
         task = item.task
         if task.serves and (endpoint := gateway.endpoints.get(container_of(task.id))):
-            endpoints.setdefault(task.service_id, []).append(endpoint)
-            for target in task.seen.ipv6_ports:
-                listening.setdefault((task.service_id, target), []).append(endpoint)
-
-    def leading_to(port: PortConfig, here: Iterable[Endpoint], serving: Mapping[NodeID, int]) -> MeshPort:
-        return MeshPort(
-            protocol=port.protocol,
-            port=port.published_port,
-            target_port=port.target_port,
-            local=tuple(here),
-            remote={others[key].number: count for key, count in serving.items() if key in others},
-        )
-
+            here.setdefault(task.service_id, []).append((task, endpoint))
     ports, ipv6_ports = {}, {}
     for service_id, service in published.items():
         for port in service.ports:
-            ports[port.place] = leading_to(port, endpoints.get(service_id, ()), service.serving)
-            if serving := service.serving_ipv6.get(port.target):
-                ipv6_ports[port.place] = leading_to(port, listening.get((service_id, port.target), ()), serving)
+            ports[port.place] = _mesh_port(service, port, here.get(service_id, ()), others, ipv6=False)
+            if port.place in service.serving_ipv6:
+                ipv6_ports[port.place] = _mesh_port(service, port, here.get(service_id, ()), others, ipv6=True)
     hidden = {subnet for service in published.values() for subnet in service.subnets}
     hidden |= {
         pool.subnet for network in local if network.settings.driver == "bridge" for pool in network.settings.pools
@@ -137,4 +124,23 @@ def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPe
         is_encrypted=cluster.mesh_is_encrypted,
         ipv6_ports=tuple(ipv6_ports.values()) if cluster.has_ipv6 else None,
         bridge_has_ipv6=gateway.settings.enable_ipv6,
+    )
+
+
+def _mesh_port(
+    service: PortsItem,
+    port: PortConfig,
+    here: Iterable[tuple[TaskState, Endpoint]],
+    others: Mapping[NodeID, DataPeer],
+    *,
+    ipv6: bool,
+) -> MeshPort:
+    serving = service.serving_ipv6[port.place] if ipv6 else service.serving_at.get(port.place, service.serving)
+    return MeshPort(
+        protocol=port.protocol,
+        port=port.published_port,
+        local=tuple(
+            (endpoint, target) for task, endpoint in here if (target := service.target_of(task, port, ipv6=ipv6))
+        ),
+        remote={others[key].number: count for key, count in serving.items() if key in others},
     )

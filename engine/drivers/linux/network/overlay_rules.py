@@ -135,14 +135,14 @@ def mesh_targets(port: MeshPort, family: Family) -> list[tuple[str, int]]:
     remote = [
         (family.of_node(number), port.port) for turn in rounds for number, tasks in port.remote.items() if turn < tasks
     ]
-    return [*((family.of_task(endpoint), port.target_port) for endpoint in port.local), *remote]
+    return [*((family.of_task(endpoint), target) for endpoint, target in port.local), *remote]
 
 
 def _port_rules(ports: Iterable[MeshPort], family: Family) -> str:
     """Ports that keep their number and lead to the same tasks share one rule, because a range may have thousands."""
     groups: dict[tuple[str, tuple[str, ...]], list[int]] = {}
     for port in ports:
-        is_kept = port.port == port.target_port
+        is_kept = all(target == port.port for _, target in port.local)
         if targets := tuple(
             address if is_kept else f"{address} . {number}" for address, number in mesh_targets(port, family)
         ):

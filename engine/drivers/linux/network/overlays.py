@@ -332,7 +332,7 @@ class LinuxOverlays:
         self._write_mesh(nft, path)
         # With br_netfilter a container's connection to a published port stays on the gateway bridge, whose ports are
         # isolated. The forward chain then sees all of the bridge's packets, and lets only such connections pass.
-        veths = {veth_name(endpoint.endpoint_id) for port in ports for endpoint in port.local}
+        veths = {veth_name(endpoint.endpoint_id) for port in ports for endpoint, _ in port.local}
         if _FILTERS_BRIDGES.exists() and _FILTERS_BRIDGES.read_text().strip() == "1":
             opened = [links.set_bridge_port(veth, isolated=False, hairpin=True) for veth in veths - self._hairpins]
             transact_unless(self._kernel.route, opened, errno.ENODEV)
