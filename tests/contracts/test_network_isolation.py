@@ -345,6 +345,19 @@ async def test_a_container_that_says_it_is_a_router_does_not_become_the_hosts(
         assert Path(f"/proc/sys/net/ipv6/conf/{bridge}/accept_ra").read_text() == "0\n"
 
 
+@pytest.mark.parametrize("firewall", [True, False])
+async def test_a_router_advertisement_does_not_get_past_the_bridge(namespace: None, firewall: bool) -> None:
+    addresses = b"".join(socket.inet_pton(socket.AF_INET6, each) for each in ("fe80::bad", "ff02::1"))
+    checksum = -int.from_bytes(addresses + bytes.fromhex("0010003a860040000708")) % 0xFFFF
+    packet = bytes.fromhex(f"6000000000103aff{addresses.hex()}8600{checksum:04x}40000708") + bytes(8)
+    async with open_world(NetworkingOptions(firewall=firewall, pool_size=1)) as world:
+        one = await world.container(await world.network(18), 2)
+        with await world.inside(one.netns_fd, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)) as raw:
+            for last in range(16):
+                raw.sendto(packet, ("eth0", 0x86DD, 0, 0, bytes.fromhex(f"0180c20000{last:02x}")))
+        assert b"proto ra" not in subprocess.check_output(["ip", "-6", "route"])
+
+
 def advertise_router() -> None:
     """Send ICMPv6 134 (RFC 4861) when the interface can use its link-local address."""
     with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as sender:

@@ -269,3 +269,17 @@ async def test_the_mesh_works_on_an_engine_without_a_firewall() -> None:
         assert not await world.reaches(task.netns_fd, "127.0.0.1", 22)
         assert await overlays.apply(DataPath()) == {}
         assert not await world.reaches(task.netns_fd, "127.0.0.1", 22)
+
+
+async def test_nothing_is_routed_out_of_an_overlay_on_an_engine_without_a_firewall() -> None:
+    async with open_world(NetworkingOptions(pool_size=1, firewall=False)) as world:
+        side = await Side().begin(world, world.networking, 1, HOST_ADDRESS)
+        raw = await world.inside(side.fd, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+        os.close(side.fd)
+        assert await side.overlays.apply(replace(side.path_to(side, False), peers=())) == {}
+        mac = subprocess.check_output(["ip", "-br", "link", "show", bridge_name(NETWORK)], text=True).split()[2]
+        with raw, await world.inside(world.outside_fd, udp) as outside, udp() as host:
+            for server, via, address in ((outside, mac, OUTSIDE_ADDRESS), (host, "01:80:c2:00:00:0e", HOST_ADDRESS)):
+                server.bind(("", 53))
+                raw.sendto(tunneled(0, via, "10.99.0.77", address)[8:], ("eth0", 0))
+                assert not select.select([server], [], [], 0.2)[0]

@@ -102,6 +102,7 @@ class Template:
         self._parts: list[_Part] = []
         self._open: list[_Block] = []
         self._named: dict[str, list[_Part]] = {}
+        self._defined: set[str] = set()
         self.tokens_left = STEPS_MAX
         self._parse(text)
         self._define(name, self._parts, 1)
@@ -184,9 +185,12 @@ class Template:
 
     def _define(self, name: str, parts: list[_Part], line: int) -> None:
         """A definition of only white space gives way to another."""
-        if _is_blank(self._named.get(name, ())):
+        if _is_blank(parts):
+            self._named.setdefault(name, parts)
+        elif name not in self._defined:
+            self._defined.add(name)
             self._named[name] = parts
-        elif not _is_blank(parts):
+        else:
             raise self.complain(line, f'template: multiple definition of template "{name}"')
 
     def execute(self, fields: Mapping[str, object], allowance: Allowance | None = None) -> str:

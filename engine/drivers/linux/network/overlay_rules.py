@@ -16,7 +16,7 @@ from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, Vir
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE
 from engine.aggregates.values.subnet import overlap
-from engine.drivers.linux.network.ruleset import MESH_LINK
+from engine.drivers.linux.network.ruleset import MESH_LINK, PAST_THE_BRIDGE
 from engine.drivers.linux.network.wireguard import WIRE_LINK
 
 GUARD_TABLE, MESH_TABLE, VIP_TABLE = "ishmael_overlay", "ishmael_mesh", "ishmael_vips"
@@ -107,7 +107,10 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
         GUARD_TABLE,
         f"""
         set nodes {{ type {outer.address_type}; elements = {nodes}; }}
-        chain raw {{ type filter hook prerouting priority -300; iifname "{OVERLAY_BRIDGE}*" notrack; }}
+        chain raw {{ type filter hook prerouting priority -300;
+            {PAST_THE_BRIDGE} drop
+            iifname "{OVERLAY_BRIDGE}*" notrack
+        }}
         chain input {{ type filter hook input priority -1;
             iifname "{OVERLAY_BRIDGE}*" drop
             iifname "{MESH_LINK}" ct state != {{ established, related }} drop
@@ -119,6 +122,7 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
             {tunneled} meta iifkind "bridge" fib saddr . iif oif missing drop  # A container forges a node's address.
         }}
         chain forward {{ type filter hook forward priority -1;
+            iifname "{OVERLAY_BRIDGE}*" oifname != "{OVERLAY_BRIDGE}*" drop
             udp dport {path.port} {outer.name} daddr @nodes drop  # A container's packet would get this node's address.
             iifname "{MESH_LINK}" ct status dnat accept
             iifname "{MESH_LINK}" drop

@@ -274,8 +274,7 @@ class LinuxOverlays:
             mesh is not None
             and mesh.ipv6_ports is not None
             and mesh.mtu >= _IPV6_MTU_MIN
-            and options.firewall
-            and options.policy.ipv6
+            and options.filters_ipv6
             and mesh_ipv6.is_enabled()
             and (options.forwarding or mesh_ipv6.is_forwarded())
         ):

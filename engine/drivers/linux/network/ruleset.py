@@ -19,6 +19,9 @@ MESH_LINK = "vx-ingress"
 PLUGIN_GROUP = 0x1534
 """The group of interfaces behind which containers of network plugins are. The plugin's own rules judge their
 packets."""
+PAST_THE_BRIDGE = "ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f"
+"""A bridge hands frames for these addresses (IEEE 802.1D) to the host on their port, where none of the bridge's rules
+and settings apply. No honest packet of IP has them."""
 USER_CHAIN = "user"
 """Checked first for every forwarded packet. The host's administrator fills it, and the engine never writes to it."""
 
@@ -91,6 +94,7 @@ flush chain {family} {table} publish
 """
 
 _RULES = """
+add rule {family} {table} raw {past_the_bridge} drop
 add rule {family} {table} forward jump {user}
 add rule {family} {table} forward ct state established,related accept
 add rule {family} {table} forward iifname . oifname @same_bridge accept
@@ -158,6 +162,7 @@ def _family(policy: Policy, family: str, ip: str, address: str, icmp: str) -> st
         user=USER_CHAIN,
         plugins=PLUGIN_GROUP,
         mesh=MESH_LINK,
+        past_the_bridge=PAST_THE_BRIDGE,
     )
 
 

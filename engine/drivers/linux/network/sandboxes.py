@@ -8,10 +8,12 @@ A start passes a single job to the link thread: veth pairs, their configuration 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -199,6 +201,8 @@ class LinuxSandboxes:
         for join in linked:
             if join.openings:
                 await self.open_between(join)
+            if is_bridged(join) and not self._kernel.options.filters_ipv6:
+                await self._kernel.links.call(partial(_deafen, join))
             self._kernel.network_names[join.network.network_id] = join.network.name
             self._let_go(container_id, join)
             netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
@@ -321,6 +325,8 @@ class LinuxSandboxes:
                 netlink.transact(route, bridge_port(join))
         except OSError as error:
             raise _attachment_failed(join, error) from error
+        if not self._kernel.options.filters_ipv6:
+            _deafen(join)
         if join.endpoint.ipv6_address:
             _allow_ipv6(netns_fd, namespaces.UNUSED_INTERFACE if ready is not None else join.interface)
         named = [] if ready is None else [identity(join, veth.inside)]
@@ -464,6 +470,13 @@ def _route_inside(netns_fd: int) -> socket.socket:
             return netlink.open_socket(netlink.ROUTE)
     finally:
         os.close(home)
+
+
+def _deafen(join: Join) -> None:
+    """Turn IPv6 off on the host's end of a veth. Without the rule for `ruleset.PAST_THE_BRIDGE`, the host would take
+    router advertisements there. The setting is absent without IPv6, and /proc/sys may be read-only."""
+    with contextlib.suppress(OSError):
+        namespaces.write_sysctls({f"net.ipv6.conf.{veth_name(join.endpoint.endpoint_id)}.disable_ipv6": "1"})
 
 
 def _allow_ipv6(netns_fd: int, interface: str) -> None:

@@ -65,6 +65,10 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
     prepared: bool = True
     engine_id: str = ""
 
+    @property
+    def filters_ipv6(self) -> bool:
+        return self.firewall and self.policy.ipv6
+
 
 class Kernel:
     """The host side. `route`, `firewall` and `deletions` may only be used on the link thread."""
