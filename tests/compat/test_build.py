@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import subprocess
 import tarfile
 import threading
@@ -96,20 +97,77 @@ def test_contents_count_and_not_times(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_stages_copy_from_each_other(engine: Engine, tmp_path: Path) -> None:
-    """BLD-03: and only the stages that the target needs are built."""
+    """BLD-03: stages after the target are not built."""
     dockerfile = """FROM busybox AS make
 RUN echo program > /out && chmod 700 /out
-FROM busybox AS broken
-RUN false
 FROM scratch AS last
 COPY --from=make /out /bin/program
 COPY --from=busybox /bin/busybox /bin/cat
 ENTRYPOINT ["/bin/cat", "/bin/program"]
+FROM busybox AS broken
+RUN false
 """
     write(tmp_path, {"Dockerfile": dockerfile})
-    build(engine, tmp_path, "-t", "small", "--target", "last")
+    assert "Step 6/6 : ENTRYPOINT" in build(engine, tmp_path, "-t", "small", "--target", "last").stdout
     assert engine.out("run", "--rm", "small") == "program"
     assert len(engine.json("/images/small/json")["RootFS"]["Layers"]) == 2
+
+
+def printed(engine: Engine, dockerfile: str, query: str = "") -> str:
+    status, said = post(engine, {"Dockerfile": dockerfile}, query)
+    assert status == 200, said
+    return "".join(line.get("stream") or line.get("error", "") for line in said)
+
+
+@pytest.mark.parametrize("query", ["", "q=1"])
+def test_a_stage_of_tests_guards_the_later_ones(engine: Engine, query: str) -> None:
+    """BLD-01: although nothing is copied from it. A quiet build shows its output if it fails."""
+    text = printed(engine, "FROM busybox\nRUN expr 100 + 1; exit 3\nFROM busybox\nRUN exit 4", query)
+    assert "\n101\n" in text and text.endswith("non-zero code: 3") and "Step 3/4" not in text
+
+
+def test_arguments_follow_the_classic_rules(engine: Engine) -> None:
+    """BLD-05: ENV wins, an ARG ends with its stage, its line in the history has the default, and typos are named."""
+    dockerfile = "FROM busybox AS a\nARG token=none\nFROM a\nENV v=env\nARG v\nRUN echo [$v$token]"
+    text = printed(engine, dockerfile, 't=args&buildargs={"v":"arg","token":"s3cret","tokn":"","NO_PROXY":"x"}')
+    assert "\n[env]\n" in text and "[Warning] One or more build-args [tokn] were not consumed" in text
+    history = engine.out("history", "--no-trunc", "args")
+    assert "ARG token=none" in history and "s3cret" not in history
+
+
+def test_triggers_and_repeated_steps_are_told(engine: Engine) -> None:
+    text = printed(engine, "FROM busybox AS a\nONBUILD RUN expr 200 + 2\nFROM a\nFROM a")
+    assert text.count("FROM a\n# Executing 1 build trigger\n") == 2 and text.count("\n202\n") == 1
+    assert "trigger\n ---> Using cache" in text
+
+
+@pytest.mark.parametrize("dockerfile", [b"FROM 127.0.0.1:1/missing", b"FROM busybox\nEXPOSE x", b"FROM scratch"])
+def test_an_instruction_fails_inside_the_stream(client: docker.DockerClient, dockerfile: bytes) -> None:
+    """BLD-02: a status other than 200 would be an APIError."""
+    with pytest.raises(BuildError) as failed:
+        client.images.build(fileobj=io.BytesIO(dockerfile))
+    assert dockerfile.decode().splitlines()[-1] in next(iter(failed.value.build_log))["stream"]
+
+
+def test_an_image_from_elsewhere_is_a_cache(engine: Engine, tmp_path: Path) -> None:
+    """BLD-07: `docker pull app; docker build --cache-from app` in CI needs no option in the first build."""
+    dockerfile = "FROM busybox\nRUN echo made > /a\nFROM busybox\nCOPY --from=0 /a /\nRUN head -c 9 /dev/urandom > /b"
+    image = printed(engine, dockerfile, "t=moved&q=1")
+    engine.cli("save", "-o", str(tmp_path / "tar"), "moved")
+    engine.cli("rmi", "moved")
+    engine.post("/build/prune?all=1")
+    engine.cli("load", "-i", str(tmp_path / "tar"))
+    assert printed(engine, dockerfile, 'q=1&cachefrom=["moved"]') == image
+
+
+def test_a_step_has_the_cgroup_namespace_of_a_container(engine: Engine) -> None:
+    """BLD-20."""
+    link = "/proc/self/ns/cgroup"
+    step, container = (
+        printed(engine, f"FROM busybox\nRUN readlink {link}"),
+        engine.out("run", "--rm", "busybox", "readlink", link),
+    )
+    assert "cgroup:[" in step and (os.readlink(link) in step) == (os.readlink(link) == container)
 
 
 def test_a_command_that_fails_fails_the_build(engine: Engine, client: docker.DockerClient) -> None:
@@ -211,7 +269,8 @@ def test_a_step_whose_program_is_missing_fails_at_once(engine: Engine, tmp_path:
     """BLD-02: nothing is waited for that never ran."""
     write(tmp_path, {"Dockerfile": 'FROM busybox\nRUN ["/nope"]\n'})
     begun = time.monotonic()
-    assert "no such file or directory" in build(engine, tmp_path, check=False).stderr
+    failed = build(engine, tmp_path, check=False)
+    assert "no such file or directory" in failed.stderr and failed.returncode == 1
     assert time.monotonic() - begun < 8
 
 

@@ -60,6 +60,8 @@ def convert(conversion: Conversion, is_all: bool = False) -> Generator[Question,
     conversion.make_stages()
     target = conversion.target()
     conversion.connect()
+    if conversion.options.is_classic:  # it builds every stage, so users have stages that only run tests
+        target.needs |= dict.fromkeys(conversion.before(target), target.ranges)
     wanted = yield from conversion.resolve(target, is_all)
     patterns = yield from conversion.contexts.ignored()
     try:
@@ -94,6 +96,8 @@ def _set_platform(conversion: Conversion, target: StageState) -> None:
 
 def _convert_stage(conversion: Conversion, state: StageState, ignored: Matcher) -> None:
     state.inherit()
+    if conversion.options.is_classic:  # arguments end with their stage
+        state.environment, state.arguments = {}, {}
     state.is_ready = True
     state.platform = state.platform or conversion.target_platform
     if "PATH" not in state.image.environment and state.platform.os != "windows":
@@ -138,11 +142,13 @@ def _arg(context: Applying, instruction: Arg) -> None:
             value = conversion.globals.get(argument.name)
         elif given is None:
             value = context.expand(argument.value or "")
-        if value is not None and argument.name not in SCAN_ARGUMENTS:
+        is_hidden = conversion.options.is_classic and argument.name in state.image.environment
+        if value is not None and argument.name not in SCAN_ARGUMENTS and not is_hidden:
             state.set_variable(argument.name, value)
         declare(state, instruction, argument, value, is_own or value is None)
         state.arguments[argument.name] = msgspec.structs.replace(argument, value=value)
-        words.append(argument.name if value is None else f"{argument.name}={value}")
+        shown = argument.value if conversion.options.is_classic else value
+        words.append(argument.name if shown is None else f"{argument.name}={shown}")
     context.record(f"ARG {' '.join(words)}")
 
 

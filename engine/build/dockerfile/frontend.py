@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from engine.build.dockerfile import directives, lines, outline, platforms
+from engine.build.dockerfile import classic, directives, lines, outline, platforms
 from engine.build.dockerfile.contexts import Contexts
 from engine.build.dockerfile.convert import convert
 from engine.build.dockerfile.epoch import resolve_epoch
@@ -19,7 +19,9 @@ from engine.build.dockerfile.interface import (
     DockerfileError,
     ExternalFrontend,
     Frontend,
+    InstructionError,
     LintWarning,
+    Listing,
     Outcome,
     Question,
     Request,
@@ -43,20 +45,22 @@ _CAPABILITIES = frozenset(
 
 
 def build(request: Request) -> Frontend:
-    """Convert a Dockerfile. Raises DockerfileError, and Rejected for invalid options."""
+    """Convert a Dockerfile. Raises DockerfileError, InstructionError, and Rejected for invalid options."""
     capabilities = request.options.get("frontend.caps", "").split(",")
     _check_capabilities([one for one in capabilities if "+forward" not in one])  # another frontend may have the others
     contexts = Contexts(request)
     file = None
     try:
-        options = parse_options(request.options, platforms.normalized(request.platform))
+        options = parse_options(request.options, platforms.normalized(request.platform), is_classic=request.is_classic)
         yield from contexts.open()
         file, vertex = yield from contexts.read_dockerfile()
-        external = _external(request.options, file.data)
+        external = None if request.is_classic else _external(request.options, file.data)
         if external is not None:
             return external
         _check_capabilities(capabilities)
         return (yield from _answer(request, options, contexts, file, vertex))
+    except classic.InstructionFault as fault:
+        raise InstructionError(fault.message, fault.heading) from fault
     except Fault as fault:
         raise DockerfileError(fault.message, fault.places, file) from fault
 
@@ -153,10 +157,15 @@ def _image(
     options = msgspec.structs.replace(options, platforms=(platform,) if platform else ())
     target, conversion = yield from _converted(request, options, contexts, file.data, linter)
     shown = platform or platforms.normalized(request.platform)
+    if options.is_classic:
+        graph, listing = classic.listed_graph(conversion, target, file)
+    else:
+        graph, listing = assemble(target.output, file), Listing()
     return BuiltImage(
         id=platforms.spelled(shown),
         platform=shown,
-        graph=assemble(target.output, file),
+        graph=graph,
+        listing=listing,
         config=target.image.render(),
         base_config=target.base_config,
         epoch_s=conversion.epoch_s,
@@ -190,7 +199,10 @@ def _converted(
     validate_base_images(conversion)
     conversion.globals, conversion.declared = conversion.read_globals(options.arguments)
     conversion.epoch_s = yield from resolve_epoch(conversion)
-    target = yield from convert(conversion, is_all)
+    try:
+        target = yield from convert(conversion, is_all)
+    except Fault as fault:
+        raise (classic.with_heading(fault, conversion) if options.is_classic else fault) from None
     return target, conversion
 
 

@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.ids import Digest
 from engine.build.graph import Graph, Range, SourceFile
-from engine.build.operations import Platform, Source
+from engine.build.operations import Input, Platform, Source
 
 DOCKERFILE, DOCKERFILE_VERSION = "dockerfile.v0", "1.26.0"
 """The frontend's name in requests, and the version of `docker/dockerfile` whose language it reads."""
@@ -27,12 +28,14 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
 class Request(Value, frozen=True):
     """A build. options: the attributes of BuildKit's frontend `dockerfile.v0` (`filename`, `target`, `build-arg:NAME`).
     session: of the client whose files are read. platform: the host's. inputs: graphs that the client named, with the
-    image configurations in `options` (`input-metadata:NAME`)."""
+    image configurations in `options` (`input-metadata:NAME`). is_classic: with the rules of Docker's classic builder
+    (docs/design/build.md)."""
 
     options: Mapping[str, str]
     session: str
     platform: Platform
     inputs: Mapping[str, Graph] = {}
+    is_classic: bool = False
 
 
 # -- questions ---------------------------------------------------------------------------------------------------------
@@ -111,10 +114,29 @@ Asking = Generator[Question, Any, T]
 # -- the outcome -------------------------------------------------------------------------------------------------------
 
 
+class Listed(Value, frozen=True):
+    """An instruction. heading: `Step 2/3 : RUN make`. vertices: those that were created from it. triggers: how many
+    ONBUILD instructions a FROM brings."""
+
+    heading: str
+    vertices: tuple[Digest, ...]
+    is_from: bool
+    triggers: int
+
+
+class Listing(Value, frozen=True):
+    """A Dockerfile as the classic builder goes through it. earlier: the results of the stages before the target.
+    unused: build arguments without an ARG."""
+
+    instructions: tuple[Listed, ...] = ()
+    earlier: tuple[Input, ...] = ()
+    unused: tuple[str, ...] = ()
+
+
 class BuiltImage(Value, frozen=True):
     """The graph of one platform, and the configuration of its image, without `rootfs.diff_ids`, which the exporter
     adds; config and base_config are JSON. epoch_s: SOURCE_DATE_EPOCH. scanned: stages and the context by
-    name, if the Dockerfile wants them in the SBOM."""
+    name, if the Dockerfile wants them in the SBOM. listing: only for the classic builder."""
 
     id: str
     platform: Platform
@@ -123,6 +145,7 @@ class BuiltImage(Value, frozen=True):
     base_config: bytes = b""
     epoch_s: int | None = None
     scanned: Mapping[str, Graph] = {}
+    listing: Listing = Listing()
 
 
 class Outcome(Value, frozen=True):
@@ -150,6 +173,14 @@ class DockerfileError(Rejected):
         super().__init__(Reason.INVALID, message)
         self.ranges = ranges
         self.file = file
+
+
+class InstructionError(Rejected):
+    """An error that the classic builder reports in its output, after the heading of an instruction."""
+
+    def __init__(self, message: str, heading: str) -> None:
+        super().__init__(Reason.INVALID, message)
+        self.heading = heading
 
 
 class UnsupportedError(Rejected):

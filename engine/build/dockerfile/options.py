@@ -19,6 +19,7 @@ from engine.build.graph import Resources
 from engine.build.operations import HostAddress, Network, Platform, ProxyEnv, Ulimit
 
 T = TypeVar("T")
+PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
 _MODES = {"": "default", "default": "default", "pull": "pull", "local": "local"}
 _NETWORKS = {"": Network.OWN, "sandbox": Network.OWN, "none": Network.NONE, "host": Network.HOST}
 _ULIMITS = frozenset(
@@ -47,6 +48,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     resources: Resources | None = None
     cache_namespace: str = ""
     checks: Choice | None = None
+    is_classic: bool = False
 
     def is_uncached(self, stage: str) -> bool:
         if self.uncached is None:
@@ -56,12 +58,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def proxies(self) -> ProxyEnv | None:
         """Return the proxy variables for every RUN."""
-        names = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
-        found = {name.lower(): self.arguments[name] for name in sorted(self.arguments) if name.lower() in names}
+        found = {name.lower(): self.arguments[name] for name in sorted(self.arguments) if name.lower() in PROXIES}
         return ProxyEnv(**found) if found else None
 
 
-def parse_options(given: Mapping[str, str], host: Platform) -> Options:
+def parse_options(given: Mapping[str, str], host: Platform, *, is_classic: bool = False) -> Options:
     """Raises Fault."""
     arguments = _with_prefix(given, "build-arg:")
     wanted = tuple(_platform(text, host) for text in given.get("platform", "").split(",") if given.get("platform"))
@@ -82,6 +83,7 @@ def parse_options(given: Mapping[str, str], host: Platform) -> Options:
         resources=_resources(given),
         cache_namespace=arguments.get("BUILDKIT_CACHE_MOUNT_NS", ""),
         checks=_checks(arguments),
+        is_classic=is_classic,
     )
 
 

@@ -309,6 +309,9 @@ class Conversion:
             raise Fault(words + suggestion(self.options.target, self.names()))
         return state
 
+    def before(self, state: StageState) -> list[StageState]:
+        return self.stages[: self.stages.index(state)]
+
     # -- dependencies --------------------------------------------------------------------------------------------------
 
     def connect(self) -> None:
@@ -413,6 +416,8 @@ class Conversion:
             state.is_resolved = state in wanted
             if state.base_name == SCRATCH and state.context is None:
                 state.image = ImageDraft.empty(self.target_platform)
+                if self.options.is_classic:
+                    state.image.directory = ""
                 state.platform = self.target_platform
             else:
                 try:

@@ -89,15 +89,21 @@ def _user(name: str) -> User:
 
 def assemble(root: Output | None, file: SourceFile | None = None) -> Graph:
     """Create the graph of everything that the root needs. Raises Fault if it would be too large."""
+    return assemble_all((root,), file)[0]
+
+
+def assemble_all(roots: Sequence[Output | None], file: SourceFile | None) -> tuple[Graph, list[Input | None]]:
+    """Create one graph with the vertices of each root in turn; the last root is its result. Also return all results."""
     assembly = _Assembly()
-    result = assembly.input_of(root)
-    return Graph(
+    results = [assembly.input_of(root) for root in roots]
+    graph = Graph(
         vertices=assembly.vertices,
-        result=result,
+        result=results[-1],
         metadata=assembly.metadata,
         locations=assembly.locations,
         files=(file,) if file and assembly.locations else (),
     )
+    return graph, results
 
 
 class _Assembly:

@@ -6,13 +6,16 @@ daemon/builder/dockerfile/builder.go, daemon/builder/remotecontext/detect.go.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator, Mapping
+from itertools import islice
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values.ids import ImageID
-from engine.build.dockerfile.interface import DOCKERFILE, BuiltImage, Outcome, Request
+from engine.build.dockerfile.interface import DOCKERFILE, BuiltImage, InstructionError, Outcome, Request
+from engine.build.graph import Graph
 from engine.build.messages import Exporter
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
@@ -23,14 +26,14 @@ from engine.reactors.build.results import Build, Settings
 from engine.reactors.build.service import Builds
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.steps import HOST_NETWORK, StepFailed, entitlements_of
-from engine.reactors.build.transcript import instructions, transcript
+from engine.reactors.build.transcript import transcript
 from engine.reactors.images.layers import Emit
 
 
 async def build_archive(
     builds: Builds, wish: ArchiveBuild, context: AsyncIterator[bytes], emit: Emit, cause: Cause
 ) -> None:
-    """Raises Rejected or PortError before the first message for errors in the request or the Dockerfile."""
+    """Raises Rejected or PortError before the first message for errors in the request or the Dockerfile's syntax."""
     settings = Settings(
         network=wish.network,
         pull=wish.pull,
@@ -53,15 +56,12 @@ async def build_archive(
             await builds.trees.receive(part, context)
             build.contexts = {"context": (part,), "dockerfile": (part,)}
             await _check_dockerfile(builds, part, wish.options["filename"])
-        options = {**wish.options, "cmdline": ""}  # for the classic builder, `# syntax=` is a comment
-        outcome = await builds.frontend.run(build, Request(options=options, session="", platform=builds.host))
-        if not isinstance(outcome, Outcome) or len(outcome.images) != 1:
-            raise Rejected(Reason.INVALID, "multi-platform builds need BuildKit")
+        image = await _convert(builds, build, wish, emit)
         try:
-            tree = await _solve(builds, build, outcome.images[0], wish, emit)
+            tree = await _solve(builds, build, image, wish, emit)
         except Failed as failed:
             raise _classic_error(failed) from failed
-        image_id = await builds.exporters.to_image(build, Product(image=outcome.images[0], tree=tree), wish.names)
+        image_id = await builds.exporters.to_image(build, Product(image=image, tree=tree, cache="layers"), wish.names)
     await _tell_image(image_id, wish, emit)
 
 
@@ -77,13 +77,38 @@ def _cache_from(builds: Builds, wish: ArchiveBuild) -> tuple[ImageID, ...] | Non
     return tuple(state.image_id for state in found if state is not None) if wish.cache_from else None
 
 
+async def _convert(builds: Builds, build: Build, wish: ArchiveBuild, emit: Emit) -> BuiltImage:
+    """An instruction's error, such as a missing base image, is in the stream: only then docker-py raises BuildError."""
+    request = Request(options=wish.options, session="", platform=builds.host, is_classic=True)
+    try:
+        outcome = await builds.frontend.run(build, request)
+    except InstructionError as error:
+        await emit({"stream": f"{error.heading}\n"})
+        raise
+    if not isinstance(outcome, Outcome) or len(outcome.images) != 1:
+        raise Rejected(Reason.INVALID, "multi-platform builds need BuildKit")
+    return outcome.images[0]
+
+
+def _earlier_stages(image: BuiltImage) -> Iterator[Graph]:
+    """Yield the graph up to the result of each stage before the target."""
+    ends: dict[str, int] = {digest: number for number, digest in enumerate(image.graph.vertices, 1)}
+    for result in image.listing.earlier:
+        yield replace(
+            image.graph, vertices=dict(islice(image.graph.vertices.items(), ends[result.digest])), result=result
+        )
+
+
 async def _solve(builds: Builds, build: Build, image: BuiltImage, wish: ArchiveBuild, emit: Emit) -> Tree:
-    """Solve the graph, and report its progress."""
+    """Solve one stage after the other, and report the progress. A quiet build reports it only if it fails."""
     failures: list[Exception] = []
     results: list[Tree] = []
+    withheld: list[Mapping[str, object]] = []
 
     async def solve() -> None:
         try:
+            for graph in _earlier_stages(image):
+                await builds.solver.solve(build, graph)
             results.append(await builds.solver.solve(build, image.graph, builds.exporters.ahead(build)))
         except Exception as failure:
             failures.append(failure)  # raised outside, because a nursery would wrap it in a group
@@ -93,13 +118,17 @@ async def _solve(builds: Builds, build: Build, image: BuiltImage, wish: ArchiveB
     async with trio.open_nursery() as nursery:
         nursery.start_soon(solve, name="solve")
         try:
-            async for message in transcript(build.progress, instructions(image.graph), build.keys, nursery):
-                if not wish.quiet:
+            async for message in transcript(build.progress, image, build.keys, nursery):
+                if wish.quiet:
+                    withheld.append(message)
+                else:
                     await emit(message)
         except Exception as failure:
             failures.append(failure)
             nursery.cancel_scope.cancel()
     if failures:
+        for message in withheld:
+            await emit(message)
         raise failures[0]
     return results[0]
 
@@ -118,6 +147,7 @@ def _classic_error(failed: Failed) -> Rejected | PortError:
     """Return the error for the client, with the message of Docker's classic builder."""
     error = failed.error
     if not isinstance(error, StepFailed):
-        return error
+        # The CLI exits with the code. For a program that did not start it is 1, not the 127 of `docker run`.
+        return PortError("build", error.message, fault=error.fault) if isinstance(error, PortError) else error
     words = f"The command '{error.command}' returned a non-zero code: {error.exit_code}"
     return PortError("build", words, exit_code=error.exit_code)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import Literal
 
 import msgspec
 import trio
@@ -35,12 +36,13 @@ from engine.reactors.images.pull import add_image, check_config
 
 
 class Product(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a build for one platform. is_cache: its image lists the steps (`--cache-to type=inline`). latest_s:
-    later times of files are replaced by this one."""
+    """The result of a build for one platform. cache: the steps that its image lists for `--cache-from`: all
+    (`--cache-to type=inline`), or those of its own layers, which tell nothing about the arguments of other stages.
+    latest_s: later times of files are replaced by this one."""
 
     image: BuiltImage
     tree: Tree
-    is_cache: bool = False
+    cache: Literal["", "all", "layers"] = ""
     latest_s: int | None = None
 
 
@@ -115,7 +117,9 @@ class Exporters:
         own = await self.pack(build, product.tree, product.latest_s)
         layers = tuple([own.get(part) or await self._known(build, ChainID(part)) for part in product.tree])
         made = [self._made(part, layer.diff_id) for part, layer in zip(product.tree, layers, strict=True)]
-        steps = self.cached_steps(build, image.graph.vertices, own) if product.is_cache else ()
+        steps = self.cached_steps(build, image.graph.vertices, own) if product.cache else ()
+        if product.cache == "layers":
+            steps = tuple(replace(step, readings={}) for step in steps if step.layers)
         if image.epoch_s is not None:
             steps = tuple(replace(step, made_at=min(step.made_at, image.epoch_s * NS) or 1) for step in steps)
         body = with_layers(image.config, made, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})

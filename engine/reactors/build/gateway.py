@@ -47,7 +47,7 @@ async def run_frontend(builds: Builds, build: Build, request: Request, serve: Se
         network=NO_NETWORK if flag(program.config.labels or {}, f"{_LABEL}network.none") else "",
         rootfs=await builds.trees.begin(part, tree),
         mounts=(bind_mount(f"{builds.trees.directories((files,))[0]}/graph", _OWN_GRAPH, readonly=True),),
-        host=HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=SHM_BYTES),
+        host=HostConfig(ipc_mode="private", shm_size=SHM_BYTES),
         talk=lambda pipes: Connection(pipes, serve).run(),
     )
     async with build.showing(f"[internal] run frontend {source}", builds.clock) as shown:

@@ -99,7 +99,7 @@ class Job:
         tree = await self._builds.solver.solve(
             build, image.graph, self._builds.exporters.ahead(build) if is_stored else None
         )
-        return Product(image=image, tree=tree, is_cache=is_cache)
+        return Product(image=image, tree=tree, cache="all" if is_cache else "")
 
     async def _attestations(
         self, build: Build, bridge: Bridge, result: m.Result, image: BuiltImage, images: Sequence[BuiltImage]

@@ -162,13 +162,14 @@ class StepProcesses:
 
     async def _spec(self, run: Run, endpoints: tuple[Endpoint, ...], netns_path: str) -> dict[str, Any]:
         folder = await self._ports.folders.write(ContainerID(run.step_id), self._etc(run, endpoints))
+        cgroupns = self._config.default_cgroupns_mode or ("private" if self._host_profile.traits.cgroup_v2 else "host")
         given = ProcessInput(
             owner_id=run.step_id,
             config=ContainerConfig(
                 cmd=run.args, working_dir=run.directory, hostname=run.hostname or HOSTNAME, user=run.user
             ),
             env=run.env,
-            host=run.host,
+            host=msgspec.structs.replace(run.host, cgroupns_mode=cgroupns),
             rootfs=run.rootfs,
             files={f"/etc/{name}": f"{folder}/{name}" for name in ("resolv.conf", "hostname", "hosts")},
             shared=oci.Shared(network=netns_path, host_network=run.network == HOST),

@@ -400,7 +400,6 @@ def _host_config(process: Process, operation: Exec, root: Mount, limits: Resourc
     """Return the configuration that a container with these limits would have."""
     limits = limits or Resources()
     return HostConfig(
-        cgroupns_mode="private",
         ipc_mode="private",
         shm_size=SHM_BYTES,
         readonly_rootfs=root.readonly,

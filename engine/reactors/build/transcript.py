@@ -1,7 +1,7 @@
 """The output of Docker's classic builder, derived from the progress of a graph: `Step 2/3 : RUN make`, its output, its
 id.
 
-Steps run concurrently, but are reported in the order of the Dockerfile, each when the previous ones are complete. An
+Steps are reported in the order of the Dockerfile, each when the previous ones are complete. An
 instruction without a vertex (`CMD`, `ENV`) is reported immediately. Source: moby
 daemon/builder/dockerfile/evaluator.go, dispatchers.go.
 """
@@ -9,41 +9,17 @@ daemon/builder/dockerfile/evaluator.go, dispatchers.go.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from itertools import takewhile
 
-import msgspec
 import trio
 
 from engine.aggregates.values.ids import Digest
-from engine.build.dockerfile.lines import parse
-from engine.build.graph import Graph
+from engine.build.dockerfile.interface import BuiltImage, Listed
+from engine.build.operations import Source
 from engine.reactors.build.progress import Output, Progress, VertexShown
 
 ID_LENGTH = 12
-
-
-class Instruction(msgspec.Struct, frozen=True, kw_only=True):
-    """text: from the Dockerfile. vertices: those that were created from it."""
-
-    text: str
-    vertices: tuple[Digest, ...] = ()
-
-
-def instructions(graph: Graph) -> tuple[Instruction, ...]:
-    """Return the instructions of the Dockerfile from which a graph was created."""
-    if not graph.files:
-        return ()
-    by_line: dict[int, list[Digest]] = {}
-    for digest in graph.vertices:
-        for location in graph.locations.get(digest, ())[:1]:
-            for place in location.ranges[:1]:
-                by_line.setdefault(place.start.line, []).append(digest)
-    return tuple(
-        Instruction(
-            text=line.original.strip(),
-            vertices=tuple(digest for number in range(line.start, line.end + 1) for digest in by_line.get(number, ())),
-        )
-        for line in parse(graph.files[0].data).lines
-    )
+_CACHED = {"stream": " ---> Using cache\n"}
 
 
 class _Vertices:
@@ -83,7 +59,7 @@ class _Vertices:
         return self.all_found
 
     async def output_of(self, digest: Digest) -> AsyncIterator[Output]:
-        """Yield the output of a vertex until it has ended."""
+        """Yield the output of a vertex until it has ended; only once, though two stages may have the same step."""
         position = 0
         while True:
             written, changed = self.outputs.get(digest, []), self.changed
@@ -93,22 +69,26 @@ class _Vertices:
                 continue
             shown = self.shown.get(digest)
             if self.over or (shown is not None and shown.completed_at):
+                self.outputs.pop(digest, None)
                 return
             await changed.wait()
 
 
 async def transcript(
-    progress: Progress, steps: Sequence[Instruction], ids: Mapping[Digest, str], nursery: trio.Nursery
+    progress: Progress, image: BuiltImage, ids: Mapping[Digest, str], nursery: trio.Nursery
 ) -> AsyncIterator[Mapping[str, object]]:
     """Yield the messages of a build's JSON stream, up to the last instruction, or the failed one."""
     vertices = _Vertices()
     nursery.start_soon(vertices.follow, progress, name="transcript")
-    last = ""
+    steps, last, told = image.listing.instructions, "", set[Digest]()
     for number, instruction in enumerate(steps, 1):
-        yield {"stream": f"Step {number}/{len(steps)} : {instruction.text}"}
+        yield {"stream": instruction.heading}
         yield {"stream": "\n"}
-        if not instruction.vertices and last and await vertices.is_found(_next_vertex(steps[number:])):
-            yield {"stream": " ---> Using cache\n"}
+        if count := instruction.triggers:
+            yield {"stream": f"# Executing {count} build trigger{'s' * (count > 1)}\n"}
+        is_setting = not instruction.vertices and not instruction.is_from
+        if is_setting and last and await vertices.is_found(_next_vertex(steps[number:])):
+            yield _CACHED
         for digest in instruction.vertices:
             async for output in vertices.output_of(digest):
                 text = output.data.decode(errors="replace")
@@ -117,13 +97,17 @@ async def transcript(
             shown = vertices.shown.get(digest)
             if shown is None or shown.error or not shown.completed_at:
                 return
-            if shown.cached:
-                yield {"stream": " ---> Using cache\n"}
+            if (shown.cached or digest in told) and not isinstance(image.graph.vertices[digest].operation, Source):
+                yield _CACHED
+            told.add(digest)
             last = (ids.get(digest) or digest).partition(":")[2]
         if last:  # an ARG before the first FROM changes nothing
             yield {"stream": f" ---> {last[:ID_LENGTH]}\n"}
+    if image.listing.unused:
+        yield {"stream": f"[Warning] One or more build-args [{' '.join(image.listing.unused)}] were not consumed\n"}
 
 
-def _next_vertex(steps: Sequence[Instruction]) -> Digest | None:
-    """An instruction that only changes the configuration came from the cache if the next step did."""
-    return next((instruction.vertices[0] for instruction in steps if instruction.vertices), None)
+def _next_vertex(steps: Sequence[Listed]) -> Digest | None:
+    """An instruction that only changes the configuration came from the cache if the next step of its stage did."""
+    stage = takewhile(lambda instruction: not instruction.is_from, steps)
+    return next((instruction.vertices[-1] for instruction in stage if instruction.vertices), None)
