@@ -157,15 +157,15 @@ class Policy(Message, frozen=True):
 
 
 class SolveRequest(Message, frozen=True):
-    """exporter, exporter_attributes: from clients that support only one."""
+    """definition: empty for an empty tree. exporter, exporter_attributes: from clients that support only one."""
 
     FIELDS: ClassVar[str] = (
-        "ref=1:s definition=2:b exporter=3:s exporter_attributes=4:{s,s} session=5:s frontend=6:s "
+        "ref=1:s definition=2:?b exporter=3:s exporter_attributes=4:{s,s} session=5:s frontend=6:s "
         "frontend_attributes=7:{s,s} cache=8:CacheOptions entitlements=9:*s frontend_inputs=10:{s,b} internal=11:t "
         "policy=12:Policy exporters=13:*Exporter policy_session=15:s proxy_network=17:t"
     )
     ref: str = ""
-    definition: bytes = b""
+    definition: bytes | None = None
     exporter: str = ""
     exporter_attributes: Mapping[str, str] = {}
     session: str = ""

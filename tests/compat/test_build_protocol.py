@@ -87,6 +87,13 @@ async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: E
     assert engine.out("run", "--rm", "graph", "sh", "-c", "test ! -e /gone && cat /added /kept") == "1\n3"
 
 
+async def test_an_empty_graph_is_solved(engine: Engine) -> None:
+    """`llb.Scratch()` has no bytes. Without a graph, the engine would wait for the client's frontend."""
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(replace(solving("empty", BUSYBOX), definition=b"")))
+    assert not engine.json("/images/empty/json")["RootFS"].get("Layers")
+
+
 async def test_a_policy_denies_and_replaces_sources(engine: Engine) -> None:
     deny = m.PolicyRule(action=1, selector=m.Selector(identifier="docker-image://*/busybox:*"))
     selector = m.Selector(identifier="docker-image://*/other:*")

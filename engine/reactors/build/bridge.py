@@ -102,7 +102,7 @@ class Bridge:
     async def result_of(self, request: m.SolveRequest) -> m.Result:
         """Return what to export: the client's graph, a frontend's result, or the one that the client returns."""
         self._is_open.set()
-        if request.definition:
+        if request.definition is not None:
             return m.Result(ref=self._refer(await self._graph(request.definition)))
         if request.frontend:
             return await self._frontend(request.frontend, request.frontend_attributes, request.frontend_inputs)

@@ -168,7 +168,7 @@ class Control:
         begun = self._builds.begun(
             settings,
             cause,
-            frontend=request.frontend or (DOCKERFILE if not request.definition else ""),
+            frontend=request.frontend or (DOCKERFILE if request.definition is None else ""),
             options=request.frontend_attributes,
             names=job.names,
             is_recorded=not request.internal,
