@@ -11,6 +11,9 @@ from typing import Any
 
 import pytest
 
+from engine.aggregates.decider import Rejected
+from engine.aggregates.values.descriptor import OCI_INDEX
+from engine.drivers.linux.storage.archive_index import Archive, find_images
 from tests.reactors.images.test_pull import BASE, TOP, pull
 from tests.reactors.images.test_push import REPOSITORY, push
 from tests.support.images import TestImage, digest, image_of, layer_of
@@ -272,3 +275,18 @@ async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
         assert await listed(engine, "all=1") == []
         assert "error" not in (await engine.lines("POST", f"/images/load?platform={ARM}", everything))[-1]
         assert [one["Id"] for one in await listed(engine, "all=1")] == [ARM64.image_id]
+
+
+def test_an_archive_whose_indexes_multiply_each_other_is_refused(tmp_path: Path) -> None:
+    def repeating(body: bytes, media_type: str) -> bytes:
+        entry = {"mediaType": media_type, "digest": digest(body), "size": len(body)}
+        return json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry] * 400}).encode()
+
+    image, found = on("amd64", BASE), []
+    inner = repeating(image.manifest, image.media_type)
+    files = {"oci-layout": b"{}", "index.json": repeating(inner, OCI_INDEX), "a": inner, "b": image.manifest}
+    for name, body in (files | image.blobs).items():
+        (tmp_path / name).write_bytes(body)
+        found.append({"name": name, "file": tmp_path / name, "digest": digest(body), "size": len(body)})
+    with pytest.raises(Rejected, match="too often"):
+        find_images(Archive(found))

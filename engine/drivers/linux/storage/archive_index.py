@@ -30,6 +30,10 @@ from engine.aggregates.values.reference import parse as parse_reference
 
 _JSON_BYTES_MAX = 8 << 20
 _LINKS_MAX = 16
+_ENTRIES_MAX = 1024
+"""Of an index below `index.json`."""
+_WORK, _WORK_PER_MEMBER, _WORK_PER_STEP = 32 << 20, 32 << 10, 1 << 10
+"""In bytes of JSON. Documents can name each other any number of times, so the work on them has a limit."""
 _ATTESTATIONS_MAX = 128
 _NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
@@ -60,6 +64,13 @@ class Archive:
     def __init__(self, members: Sequence[dict[str, Any]]) -> None:
         self._members = {posixpath.normpath(member["name"]).lstrip("/"): member for member in members}
         self._by_digest = {member["digest"]: member for member in members if "digest" in member}
+        self._work_left = _WORK + _WORK_PER_MEMBER * len(self._by_digest)
+
+    def spend(self, size: int = 0) -> None:
+        """Count a step that reads so many bytes. Raises Rejected(INVALID) after too many."""
+        self._work_left -= _WORK_PER_STEP + size
+        if self._work_left < 0:
+            raise _invalid("invalid archive: its manifests repeat each other too often")
 
     def member(self, name: str) -> dict[str, object] | None:
         """Return the regular file with this name, or None. Old archives share layers by links."""
@@ -88,6 +99,7 @@ class Archive:
     def read(self, member: dict[str, Any]) -> bytes:
         if member["size"] > _JSON_BYTES_MAX:
             raise _invalid(f"{member['name']} is too large")
+        self.spend(member["size"])
         with open(member["file"], "rb") as file:
             return file.read()
 
@@ -118,13 +130,18 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         raise _invalid("index.json is no image index")
     names: dict[Digest, list[str]] = {}
     found: dict[Digest, tuple[Descriptor, Descriptor | None]] = {}
+    images: dict[Descriptor, list[Descriptor]] = {}
     for entry in index.entries:
         if ATTESTATION in entry.annotations:
             continue
         inner = entry.descriptor if entry.descriptor.media_type in INDEXES else None
-        for chosen in _images_of(archive, entry, platforms):
+        if entry.descriptor not in images:
+            images[entry.descriptor] = _images_of(archive, entry, platforms)
+        own_names = _names(entry)
+        for chosen in images[entry.descriptor]:
+            archive.spend()
             found.setdefault(chosen.digest, (chosen, inner))
-            names.setdefault(chosen.digest, []).extend(_names(entry))
+            names.setdefault(chosen.digest, []).extend(own_names)
     attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in found.values()} if inner}
     return tuple(
         msgspec.structs.replace(
@@ -161,6 +178,8 @@ def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform
     inner = parse_manifest(archive.read(member), entry.descriptor.media_type)
     if not isinstance(inner, ImageIndex):
         raise _invalid(f"{entry.descriptor.digest} is no image index")
+    if len(inner.entries) > _ENTRIES_MAX:
+        raise _invalid(f"the index {entry.descriptor.digest} has more than {_ENTRIES_MAX} entries")
     there = tuple(one for one in inner.entries if ATTESTATION not in one.annotations and _blobs_of(archive, one))
     if platforms:
         some = msgspec.structs.replace(inner, entries=there)
@@ -239,7 +258,9 @@ def _named(archive: Archive, name: object) -> dict[str, Any]:
 
 def _diff_ids(archive: Archive, digest: Digest) -> tuple[DiffID, ...]:
     with open(archive.file_of(digest), "rb") as file:
-        return parse_image_config(file.read(_JSON_BYTES_MAX)).diff_ids
+        body = file.read(_JSON_BYTES_MAX)
+    archive.spend(len(body))
+    return parse_image_config(body).diff_ids
 
 
 def _names(entry: IndexEntry) -> list[str]:
