@@ -347,7 +347,7 @@ class ContainerAdjuster(Protocol):
     """The NRI plugins."""
 
     async def configure(self, config: NriConfig) -> None:
-        """End the plugins, and start them anew if they are enabled. Raises ConfigError; then none runs."""
+        """Restart the installed plugins. Connected ones stay if their socket does. Raises ConfigError."""
         ...
 
     async def adjust(

@@ -282,10 +282,11 @@ class Engine:
             await self.reactor_context.application.execute(
                 report, cause=Cause(actor="signal:SIGHUP", correlation="reload")
             )
-        except BaseException:
+        except BaseException as error:
             self.app.middleware = middleware
             self._take_up(before)
-            await self._configure_nri()
+            if isinstance(error, Exception):  # a cancellation ends the engine, and the plugins with it
+                await self._configure_nri()
             raise
         self.next_reload.set()
         self.next_reload = trio.Event()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
+
 import trio
 from msgspec.structs import replace
 
@@ -14,6 +17,25 @@ from engine.drivers.ports.nri import NriContainer, NriPlugins
 from engine.eventlog.vault import open_strings
 
 
+class _Task:
+    """Work that a reload ends."""
+
+    def __init__(self) -> None:
+        self._scope, self._running = trio.CancelScope(), trio.Lock()
+
+    async def run(
+        self, work: Callable[[trio.TaskStatus[None]], Awaitable[None]], task_status: trio.TaskStatus[None]
+    ) -> None:
+        async with self._running:
+            with trio.CancelScope() as self._scope:
+                await work(task_status)
+
+    async def end(self) -> None:
+        self._scope.cancel()
+        async with self._running:
+            pass
+
+
 class NriService:
     """See `ContainerAdjuster`."""
 
@@ -21,32 +43,42 @@ class NriService:
         self._context, self._plugins = context, plugins
         self._turn = trio.Lock()
         """No container passes while the plugins restart."""
-        self._scope, self._running = trio.CancelScope(), trio.Lock()
+        self._installed, self._listener, self._socket_path = _Task(), _Task(), ""
 
     async def configure(self, config: NriConfig) -> None:
+        nursery, path = self._context.lasting, config.socket_path if config.enable else ""
         async with self._turn:
-            self._scope.cancel()
-            async with self._running:
-                self._scope = trio.CancelScope()
+            if path != self._socket_path:
+                former, self._listener = self._listener, await self._listening(path)
+                self._socket_path = path
+                await former.end()
+            await self._installed.end()
             if config.enable:
-                await self._context.lasting.start(self._run, config, name="NRI")
+                work = partial(self._plugins.run_installed, config, self._listing)
+                await nursery.start(self._installed.run, work, name="NRI plugins")
 
     async def adjust(
         self, container_id: str, name: str, config: ContainerConfig, host: HostConfig
     ) -> tuple[ContainerConfig, HostConfig]:
         async with self._turn:
-            wanted = await self._plugins.adjust(_shown(container_id, name, config, host))
+            pass  # not held meanwhile, or the requests for a plugin that hangs would wait one after the other
+        wanted = await self._plugins.adjust(_shown(container_id, name, config, host))
         mounts = (*(host.mounts or ()), *wanted.mounts)
         return replace(config, env=wanted.env), replace(host, mounts=mounts or host.mounts)
 
-    async def _run(self, config: NriConfig, task_status: trio.TaskStatus[None]) -> None:
-        async with self._running:
-            sockets = open_listeners([f"unix://{config.socket_path}"] if config.socket_path else [], group="")
+    async def _listening(self, path: str) -> _Task:
+        async def listen(task_status: trio.TaskStatus[None]) -> None:
+            sockets = open_listeners([f"unix://{path}"], group="")
             try:
-                with self._scope:
-                    await self._plugins.run(config, sockets, self._listing, task_status)
+                task_status.started()
+                await self._plugins.accept(sockets[0], self._listing)
             finally:
                 close_listeners(sockets)
+
+        task = _Task()
+        if path:
+            await self._context.lasting.start(task.run, listen, name="NRI listener")
+        return task
 
     def _listing(self) -> list[NriContainer]:
         return [

@@ -51,16 +51,23 @@ def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
         sock.connect(f"{engine.root}/nri.sock")
         threading.Thread(target=serve, args=(sock, "20", "second", known), daemon=True).start()
         engine.wait_for(lambda: known == ["/early"])
+        reload({"socket-path": f"{engine.root}/nri.sock"})
         for order, words in (
             ("replace", "second /given"),
             ("set", "20-second: 10-first has set SAYS already"),
             ("args", "unsupported container adjustments: args"),
             ("reject", "not here"),
             ("garbage", "no answer"),
-            ("replace", "configured /given"),
+            ("replace", "no answer"),
         ):
             assert words in said(f"-lsecond={order}")
-        reload({"enable": False})
+        with socket.socket(socket.AF_UNIX) as again:
+            again.connect(f"{engine.root}/nri.sock")
+            serving = threading.Thread(target=serve, args=(again, "20", "second", []), daemon=True)
+            serving.start()
+            engine.wait_for(lambda: "configured /given" in said(), 60)
+            reload({"enable": False})
+            serving.join()
         assert (said(), "NRI" in engine.json("/info")) == ("/giv*\n", False)
 
 

@@ -13,7 +13,6 @@ import re
 import socket
 import struct
 import subprocess
-from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import trio
@@ -41,8 +40,8 @@ class _Plugin:
     def __init__(self, stream: trio.abc.Stream, name: str = "", config: str = "") -> None:
         self.connection, self.name, self._config = Connection(stream), name, config
         self.events = 0
-        self.registered, self.settled = trio.Event(), trio.Event()
-        """settled: it is ready, or has failed."""
+        self.registered, self.settled, self.replaced = trio.Event(), trio.Event(), trio.Event()
+        """settled: it is ready, or has failed. replaced: a later one with its name is ready."""
 
     def handle(self, request: Request) -> str:
         if request.method != "RegisterPlugin":
@@ -81,9 +80,7 @@ class HostNriPlugins:
         self._version = version
         self._plugins: list[_Plugin] = []
 
-    async def run(
-        self, config: NriConfig, sockets: Sequence[socket.socket], listing: Listing, task_status: trio.TaskStatus[None]
-    ) -> None:
+    async def accept(self, sock: socket.socket, listing: Listing) -> None:
         async with trio.open_nursery() as nursery:
 
             def begin(stream: trio.SocketStream) -> None:
@@ -93,8 +90,11 @@ class HostNriPlugins:
                 else:
                     stream.socket.close()
 
-            for sock in sockets:
-                nursery.start_soon(_accept, sock, begin, name="NRI listener")
+            async with trio.SocketListener(trio.socket.from_stdlib_socket(sock.dup())) as listener:
+                await accept_forever(listener, Bulkhead("NRI listener"), begin)
+
+    async def run_installed(self, config: NriConfig, listing: Listing, task_status: trio.TaskStatus[None]) -> None:
+        async with trio.open_nursery() as nursery:
             for program in sorted(map(Path, await trio.Path(config.plugin_path).glob("*"))):
                 if _NAME.fullmatch(program.name) and os.access(program, os.X_OK):
                     await nursery.start(self._launch, program, Path(config.plugin_config_path), listing)
@@ -147,7 +147,21 @@ class HostNriPlugins:
                     await process.wait()
 
     async def _serve(self, plugin: _Plugin, listing: Listing) -> None:
-        """Return when the plugin's connection has ended."""
+        """A validator that has ended stays in the list, so that requests fail instead of passing unchecked."""
+        try:
+            reason = await self._converse(plugin, listing)
+            plugin.settled.set()
+            if plugin.events & m.VALIDATES:
+                logger.error("no container is created until the NRI plugin %s is back: %s", plugin.name, reason)
+                await plugin.replaced.wait()
+            else:
+                logger.warning("containers are now created without the NRI plugin %s: %s", plugin.name, reason)
+        finally:
+            self._plugins = [other for other in self._plugins if other is not plugin]
+            plugin.settled.set()
+
+    async def _converse(self, plugin: _Plugin, listing: Listing) -> str:
+        """Return why the plugin's connection has ended."""
         reason = "its connection has ended, or it has not registered in time"
         with Bulkhead("NRI plugin").contain():
             try:
@@ -157,10 +171,7 @@ class HostNriPlugins:
                     nursery.cancel_scope.cancel()
             except* PortError as errors:
                 reason = printable(str(errors.exceptions[0]))
-            finally:
-                self._plugins = [other for other in self._plugins if other is not plugin]
-                plugin.settled.set()
-        logger.warning("containers are now created without the NRI plugin %s: %s", plugin.name, reason)
+        return reason
 
     async def _admit(self, plugin: _Plugin, listing: Listing, connection: trio.CancelScope) -> None:
         connection.relative_deadline = REGISTRATION_S
@@ -168,8 +179,6 @@ class HostNriPlugins:
         self._plugins.append(plugin)
         await plugin.introduce(self._version, listing)
         connection.deadline = math.inf
-
-
-async def _accept(sock: socket.socket, begin: Callable[[trio.SocketStream], None]) -> None:
-    async with trio.SocketListener(trio.socket.from_stdlib_socket(sock.dup())) as listener:
-        await accept_forever(listener, Bulkhead("NRI listener"), begin)
+        for other in self._plugins[: self._plugins.index(plugin)]:
+            if other.name == plugin.name:
+                other.replaced.set()

@@ -37,11 +37,14 @@ Listing = Callable[[], Sequence[NriContainer]]
 
 
 class NriPlugins(Protocol):
-    async def run(
-        self, config: NriConfig, sockets: Sequence[socket.socket], listing: Listing, task_status: trio.TaskStatus[None]
-    ) -> None:
-        """Run the installed plugins, and accept others at the sockets, until cancelled. `started` is called when each
-        installed one is ready or has failed. listing: returns the containers for a plugin that has registered."""
+    """listing: returns the containers for a plugin that has registered."""
+
+    async def run_installed(self, config: NriConfig, listing: Listing, task_status: trio.TaskStatus[None]) -> None:
+        """Run the installed plugins until cancelled. `started` is called when each is ready or has failed."""
+        ...
+
+    async def accept(self, sock: socket.socket, listing: Listing) -> None:
+        """Serve the plugins that connect to a socket, until cancelled."""
         ...
 
     async def adjust(self, container: NriContainer) -> Adjustment:
