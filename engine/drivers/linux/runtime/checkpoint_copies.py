@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -31,8 +31,9 @@ class CheckpointCopy:
             with self._drafted(parent):
                 return False
 
-    def write(self, source: Path) -> None:
-        """Copy the files of a folder. The copy appears complete and on disk, or not at all."""
+    def write(self, source: Path, check_wanted: Callable[[], None]) -> None:
+        """Copy the files of a folder. The copy appears complete and on disk, or not at all. check_wanted: raises if the
+        caller has given up."""
         with _walked(self._directory, create=True) as parent, self._drafted(parent) as draft:
             for file in source.iterdir():
                 with open(file, "rb") as original, open(_created(draft, file.name), "wb") as copy:
@@ -40,6 +41,7 @@ class CheckpointCopy:
                     copy.flush()
                     os.fsync(copy)
             os.fsync(draft)
+            check_wanted()
             os.rename(self._draft, self._name, src_dir_fd=parent, dst_dir_fd=parent)
             if not os.path.samestat(os.lstat(self._name, dir_fd=parent), os.fstat(draft)):
                 raise OSError(errno.EBUSY, "another process has replaced the folder", self._name)
@@ -59,7 +61,8 @@ class CheckpointCopy:
                 os.close(_created(draft, self._mark))
                 yield draft
         finally:
-            self._delete(parent, self._draft)
+            with suppress(OSError):  # the outcome counts; the next draft reports it
+                self._delete(parent, self._draft)
 
     def _delete(self, parent: int, name: str) -> None:
         with suppress(FileNotFoundError), self._own(parent, name) as folder:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
 import shutil
 import signal
@@ -25,6 +26,7 @@ from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.ports.storage import ContainerFolders
 from engine.errors import PortError
 
+logger = logging.getLogger("ishmael.runtime")
 T = TypeVar("T")
 _THREADS = 4
 _ACCESS_S_MIN = 60
@@ -50,14 +52,14 @@ class LinuxCheckpoints:
         try:
             if not await self._in_thread(copy.prepare):
                 await self._dump(container_id, run, staged, exits=exits)
-                await self._in_thread(partial(copy.write, source))
+                await self._in_thread(partial(copy.write, source, trio.from_thread.check_cancelled))
         except PortError as error:
             if not await self.exists(container_id, staged):
                 raise
             # The processes may have ended, and this is all that is left of them.
             kept = await self._in_thread(partial(_keep, source, checkpoint.name))
             raise PortError("checkpoint", f"{error.message}; the checkpoint is in {kept} instead") from error
-        await self.remove(container_id, staged)
+        await self._discard(container_id, staged)
 
     async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
         if checkpoint.directory:
@@ -87,8 +89,15 @@ class LinuxCheckpoints:
             failure = PortError("checkpoint", f"{words}; the container may need a restart")
             with contextlib.suppress(PortError):
                 await self._runtime.thaw(container_id)  # CRIU freezes the cgroup
-        await self.remove(container_id, draft)
+        await self._discard(container_id, draft)
         raise failure
+
+    async def _discard(self, container_id: ContainerID, leftover: Checkpoint) -> None:
+        """A failure does not change the outcome. The folder then goes with its container."""
+        try:
+            await self.remove(container_id, leftover)
+        except PortError as error:
+            logger.warning("the remains of a checkpoint stay: %s", error.message)
 
     async def _kill_when_late(self, container_id: str, draft: str, killed: trio.Event) -> None:
         while True:
