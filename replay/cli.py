@@ -53,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """The console script; returns the exit code."""
     arguments = parser().parse_args(argv)
     arguments.named = [*getattr(arguments, "early_log", ()), *getattr(arguments, "log", ())]
-    arguments.paths = [logs.file_of(Path(each)) for each in arguments.named] or [find_log()]
+    arguments.paths = [logs.file_of(Path(each)) for each in arguments.named] or [_found(arguments.verb)]
     arguments.path = arguments.paths[0]
     if arguments.verb in ONE_LOG and arguments.paths[1:]:
         return _complain(f"{arguments.verb} takes one --log", UNREADABLE)
@@ -70,6 +70,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _complain(str(error.args[0]), NO)
     except (MomentError, PredicateError, WishError, HeadError, LogError, OSError) as error:
         return _complain(str(error), UNREADABLE)
+
+
+def _found(verb: str) -> Path:
+    path, is_guess = find_log()
+    if is_guess and verb != "completion":
+        _complain(f"reading {path}; DOCKER_HOST or --log chooses another engine's log", OK)
+    return path
 
 
 def _answer(arguments: argparse.Namespace) -> int:

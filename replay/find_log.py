@@ -29,13 +29,15 @@ class RefusedError(http.client.HTTPException):
         self.status = status
 
 
-def find_log() -> Path:
-    """Return the path of `events.db`, by default below /var/lib/ishmael."""
+def find_log() -> tuple[Path, bool]:
+    """Return the path of `events.db`, by default below /var/lib/ishmael, and whether a file was found that no engine
+    has named."""
     own = [_configured(Path(rootless.config_file())), Path(rootless.data_root())] if os.geteuid() else []
-    for root in (_of_engine(os.environ.get("DOCKER_HOST") or SOCKET), *own, _configured(CONFIGURATION)):
+    named = _of_engine(os.environ.get("DOCKER_HOST") or SOCKET)
+    for root in (named, *own, _configured(CONFIGURATION)):
         if root is not None and _is_there(root / LOG):
-            return root / LOG
-    return USUAL / LOG
+            return root / LOG, root != named
+    return USUAL / LOG, _is_there(USUAL / LOG)
 
 
 def socket_of(log: Path) -> str:

@@ -119,6 +119,8 @@ def _own(past: Past, recorded: Recorded, network_name: Names) -> Iterator[Change
                 yield Change(recorded.time_ns, f"{who} changed {_limit(past, recorded, resources.memory)}", 0)
         case c.ContainerDisconnectRequested():
             yield Change(recorded.time_ns, f"{who} disconnected it from network {network_name(event.network_id)}", 0)
+        case c.ContainerConnected(attachment=attachment):
+            yield Change(recorded.time_ns, f"it was connected to network {attachment.name}", 0)
         case c.ContainerConnectFailed():
             yield Change(recorded.time_ns, f"it could not join network {network_name(event.network_id)}", 0)
         case c.ContainerHealthReported() if event.status.value == "unhealthy":
@@ -200,8 +202,7 @@ def _replacement(log: Log, past: Past, about: Verdict) -> Iterator[Change]:
         same = new.config.image == before.config.image
         what = f"a newer {new.config.image}" if same else f"image {new.config.image} instead of {before.config.image}"
         yield Change(created.time_ns, f"{who} replaced the container: {what}", 0)
-    elif (new.config, new.host) != (before.config, before.host):
-        fields = ", ".join(_different(before, new))
+    elif fields := ", ".join(_different(before, new)):
         yield Change(created.time_ns, f"{who} replaced the container: other settings ({fields})", 0)
 
 

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -29,7 +30,7 @@ from replay.report.model import Picture
 from replay.report.page import data, page
 from replay.report.present import UNANSWERED, Present
 
-CLIENT_S = 30.0
+CLIENT_S, CLIENTS_MAX = 30.0, 64
 HTML, JSON, TEXT = "text/html; charset=utf-8", "application/json", "text/plain; charset=utf-8"
 _HEADERS = {
     "Cache-Control": "no-store",
@@ -74,6 +75,7 @@ class PageServer(ThreadingHTTPServer):
     ) -> None:
         super().__init__(address, _Handler)
         self.live, self.present = live, present
+        self._room = threading.Semaphore(CLIENTS_MAX)
         self.password = secrets.token_urlsafe(16)
         self.scheme = "https" if tls else "http"
         self.url = f"{self.scheme}://{address[0]}:{self.server_port}/{self.password}/"
@@ -81,6 +83,16 @@ class PageServer(ThreadingHTTPServer):
         self.local_names = {"localhost", "127.0.0.1", address[0].lower()}
         if tls:  # the handshake takes place in the client's thread
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        """Close the connections beyond the limit: each has a thread before it has shown the password."""
+        return self._room.acquire(blocking=False)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        try:
+            super().finish_request(request, client_address)
+        finally:
+            self._room.release()
 
 
 class _Handler(BaseHTTPRequestHandler):
