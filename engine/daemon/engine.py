@@ -57,6 +57,7 @@ from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network_joins import spec_of
+from engine.reactors.containers.reactor import SURVIVORS_S
 from engine.reactors.containers.shutdown import stop_containers
 from engine.reactors.host_profile import HostProfile
 
@@ -120,7 +121,7 @@ class Engine:
         """Wait for the containers that start with the engine. As with dockerd, a service that is ordered after the
         engine then finds them running."""
         if not self.damage:
-            with trio.move_on_after(BOOT_S_MAX):
+            with trio.move_on_after(BOOT_S_MAX + (0 if self.config.live_restore else SURVIVORS_S)):
                 await self._reactors.containers.booted.wait()
 
     async def _serve_read_only(self, stack: AsyncExitStack, why: str) -> None:

@@ -38,7 +38,8 @@ from engine.reactors.containers.volume_mounts import VolumeMounts
 from engine.reactors.tasks import KeyedTasks, retry_until_done
 
 NAME = "lifecycle"
-SURVIVORS_S = 5.0
+SURVIVORS_S = 12.0
+"""A little more than the default stop timeout."""
 
 
 class Lifecycle:
