@@ -82,8 +82,9 @@ def _seccomp_profile(name: str) -> Mapping[str, Any] | None:
 
 
 def _read_file(path: str) -> str:
+    """Does not wait for a container that has mounted the file and taken a lease on it."""
     try:
-        with open(path, "rb", buffering=0) as file:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
             return file.readall().decode(errors="replace")
     except OSError:
         return ""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
+import signal
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -49,11 +53,43 @@ def test_a_routed_network_has_the_ports_without_being_the_gateway(engine: Engine
     assert "elements" not in engine.in_namespace("nft", "list set ip ishmael opened").stdout
 
 
+@pytest.mark.parametrize("network", ["a", "routed"])
+def test_a_removal_during_a_connect_leaves_no_port(engine: Engine, network: str) -> None:
+    engine.cli("network", "create", "-o", "com.docker.network.bridge.gateway_mode_ipv4=routed", network)
+    with ThreadPoolExecutor() as other:
+        for delay_ms in range(6):
+            engine.cli("run", "-d", "--name", "web", "-p", "8080:8080", "busybox", "sleep", "99")
+            connect = other.submit(engine.request, "POST", f"/networks/{network}/connect", {"Container": "web"})
+            time.sleep(delay_ms / 1000)
+            assert engine.request("DELETE", "/containers/web?force=1")[0] == 204
+            connect.result()
+    assert " 8080" not in engine.in_namespace("nft", "list table ip ishmael").stdout
+    assert "Traceback" not in engine.log.read_text()
+
+
+def test_a_lease_on_a_containers_file_holds_nobody_up(engine: Engine) -> None:
+    engine.cli("network", "create", "front")
+    serve(engine, "web")
+    with open(engine.json("/containers/web/json")["HostsPath"]) as file:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        engine.cli("network", "connect", "front", "web")
+        assert address(engine, "web", "front") not in file.read()
+        engine.cli("restart", "-t0", "web")
+    assert address(engine, "web", "front") in engine.out("exec", "web", "cat", "/etc/hosts")
+
+
 def test_without_rules_for_ipv6_its_ports_are_relayed(engine: Engine) -> None:
     engine.cli("network", "create", "--ipv6", "dual")
     serve(engine, "web", "--network", "dual", "-p", "8080:80")
     assert fetch_locally(engine, "http://[::1]:8080/")
     assert "ip6" not in engine.in_namespace("nft", "list", "tables").stdout
+    flags, engine.flags = engine.flags, ()
+    engine.restart()
+    assert "8080" in engine.in_namespace("nft", "list table ip6 ishmael").stdout
+    engine.flags = flags
+    engine.restart()
+    assert "8080" not in engine.in_namespace("nft", "list table ip6 ishmael").stdout
 
 
 def test_privileged_containers_and_old_clients_keep_the_hosts_cgroups_on_v1(engine: Engine) -> None:

@@ -106,7 +106,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerConnectFailed: _EXISTING,
     e.ContainerDisconnectRequested: ALIVE,
     e.ContainerDisconnected: _EXISTING,
-    e.ContainerPortsMoved: ALIVE,
+    e.ContainerPortsMoved: ALIVE | {S.REMOVING},
 }
 
 

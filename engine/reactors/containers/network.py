@@ -42,8 +42,6 @@ class ContainerNetwork:
         self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
         """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
         self._turns: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
-        self.moved_ports: dict[ContainerID, tuple[Join, ...]] = {}
-        """Where `PortMover` has last published a container's ports, which its state may not say yet."""
         self.assigned: Assigned | None = None
         """The assignments that the router has last applied, for diagnosis."""
         self.names = Names(context)
@@ -119,11 +117,6 @@ class ContainerNetwork:
         Idempotent; raises PortError."""
         self._balanced.pop(container_id, None)
         await self._resolver.stop_serving(container_id)
-        if container_id in self.moved_ports:
-            async with self.turn(container_id):
-                for join in self.moved_ports.get(container_id, ()):
-                    await self.sandboxes.withdraw(container_id, join)
-                self.moved_ports.pop(container_id, None)
         await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)
 
     async def adopt(self, state: ContainerState, pid: int) -> None:

@@ -11,7 +11,6 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import NETWORK
@@ -40,7 +39,7 @@ class NetworkConnections:
         self._sandboxes = network.sandboxes
         self._names = network.names
         self._legacy_links = network.legacy_links
-        self._ports = PortMover(context, network)
+        self._ports = PortMover(context)
 
     async def join(self, effect: effects.JoinNetwork, correlation: str) -> None:
         """Join the network with the allocated address, and report it. Idempotent."""
@@ -78,7 +77,7 @@ class NetworkConnections:
             return
         await self._update_names(state, (*state.endpoints, endpoint), request)
         connected = c.ReportConnected(container_id=effect.container_id, network_id=network_id, endpoint=endpoint)
-        await self._context.report(NAME, correlation, connected, *moved)
+        await self._context.report_with_retry(NAME, correlation, connected, *moved)
         state = self._context.container(effect.container_id)
         if self._network.has_plugins(endpoint) and endpoint not in state.endpoints:  # It has ended meanwhile.
             await self._sandboxes.leave(effect.container_id, made, sandbox_gone=False)
@@ -91,8 +90,7 @@ class NetworkConnections:
         moved = await self._unmake(state, leaving, correlation)
         await self._update_names(state, tuple(each for each in state.endpoints if each.network_id != network_id))
         left = c.ReportDisconnected(container_id=effect.container_id, network_id=network_id)
-        with trio.CancelScope(shield=True):
-            await self._release(state, network_id, correlation, *moved, left)
+        await self._release(state, network_id, correlation, *moved, left)
 
     async def _update_names(
         self, state: ContainerState, endpoints: tuple[Endpoint, ...], *new: NetworkAttachment
@@ -118,7 +116,7 @@ class NetworkConnections:
     async def _release(self, state: ContainerState, network_id: NetworkID, correlation: str, *reports: Command) -> None:
         if not self._was_restarted(state):
             release = ReleaseEndpoint(network_id=network_id, container_id=state.container_id)
-            await self._context.report(NAME, correlation, *reports, release)
+            await self._context.report_with_retry(NAME, correlation, *reports, release)
 
     def _was_restarted(self, state: ContainerState) -> bool:
         """If so, the exit has released the endpoint. Releasing it now would take the next run's address away."""

@@ -18,27 +18,28 @@ from engine.aggregates.decider import Command
 from engine.aggregates.ports import STREAM_KEY
 from engine.aggregates.values.endpoints import PublishedPort
 from engine.drivers.ports.network import Join
-from engine.errors import PortError
 from engine.planning.transactions import ports_on
 from engine.reactors.base import ReactorContext
-from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.network_joins import joins_of
 
 NAME = "lifecycle"
 
 
+def may_publish(state: ContainerState) -> bool:
+    return bool(state.host.port_bindings or state.host.publish_all_ports)
+
+
 class PortMover:
-    def __init__(self, context: ReactorContext, network: ContainerNetwork) -> None:
+    def __init__(self, context: ReactorContext) -> None:
         self._context = context
-        self._network = network
-        self._sandboxes = network.sandboxes
+        self._sandboxes = context.ports.sandboxes
 
     async def follow(self, state: ContainerState, planned: Sequence[Join], correlation: str) -> tuple[Command, ...]:
         """Move the ports to the gateway among the planned joins. The caller has the container's turn, and commits the
         returned reports with its outcome. Raises PortError and Rejected."""
         key, networks = state.container_id, self._context.views.networks
         new = next((join for join in planned if join.default_route), None)
-        if new is None or not (state.host.port_bindings or state.host.publish_all_ports):
+        if new is None or not may_publish(state):
             return ()
         before = joins_of(state, networks)
         is_there = any(join.ports for join in before if join.endpoint == new.endpoint)
@@ -46,32 +47,24 @@ class PortMover:
         if is_there or not network.settings.driver_record.publishes_ports:
             return ()
         unpublished = ReportPortsMoved(container_id=key, run=state.run)
-        await self._begin(state)
+        os.close(await self._sandboxes.enter(key, state.pid))  # It still runs, so its exit will wait for the turn.
         for join in before:
             await self._sandboxes.withdraw(key, join)
+        after: tuple[Join, ...] = ()
         try:
             if reserve := ports_on(state, network, self._held(state), self._context.host_profile.ephemeral):
                 await self._context.report(NAME, correlation, unpublished, *reserve)
             ports = self._held(state)
             others = (replace(join, other_ports=ports) for join in planned if join is not new)
-            self._network.moved_ports[key] = (*others, replace(new, ports=ports, endpoint_name=state.name))
-            for join in self._network.moved_ports[key]:
+            after = (*others, replace(new, ports=ports, endpoint_name=state.name))
+            for join in after:
                 await self._sandboxes.publish(key, join)
         except Exception:
-            await self._context.report(NAME, correlation, unpublished)
+            await self._context.report_with_retry(NAME, correlation, unpublished)
+            for join in after[:-1]:
+                await self._sandboxes.withdraw(key, join)
             raise
         return (replace(unpublished, carrier=new.endpoint.endpoint_id, ports=ports),)
-
-    async def _begin(self, state: ContainerState) -> None:
-        """Make the end of this run wait for the move. Raises PortError if it is too late for that."""
-        moved, key = self._network.moved_ports, state.container_id
-        moved.setdefault(key, ())
-        try:
-            os.close(await self._sandboxes.enter(key, state.pid))
-        except PortError:
-            if not moved.get(key):
-                moved.pop(key, None)
-            raise
 
     def _held(self, state: ContainerState) -> tuple[PublishedPort, ...]:
         return self._context.application.state(PORTS, STREAM_KEY).held.get(state.container_id, ())

@@ -31,6 +31,7 @@ from engine.reactors.containers.exit_messages import Message, exit_message, out_
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.network_joins import joins_of
 from engine.reactors.containers.pause import Freezes
+from engine.reactors.containers.port_mover import may_publish
 from engine.reactors.tasks import KeyedTasks
 
 logger = logging.getLogger("ishmael.containers")
@@ -158,6 +159,9 @@ class Ends:
         return state.alive and state.run == exited.run
 
     async def _leave(self, state: ContainerState) -> None:
+        if (state.connecting or state.disconnecting) and may_publish(state):
+            async with self._network.turn(state.container_id):  # Its ports may be moving.
+                state = self._context.container(state.container_id)
         joins = joins_of(state, self._context.views.networks)
         gone = not any(self._shares_network(other, state.container_id) for other in self._context.views.containers)
         await self._network.disconnect(state.container_id, joins, sandbox_gone=gone)

@@ -12,7 +12,7 @@ import ipaddress
 import os
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -304,29 +304,30 @@ def all_addresses(
 def route_destinations(route: socket.socket) -> list[str]:
     """Return the destinations (CIDR) of the unicast routes in the main table, without the default route; new subnets
     must not overlap them."""
-    return [f"{each.get_attr('RTA_DST')}/{each['dst_len']}" for each in _routes(route) if each["dst_len"]]
+    routes = (*_routes(route, socket.AF_INET), *_routes(route, socket.AF_INET6))
+    return [f"{each.get_attr('RTA_DST')}/{each['dst_len']}" for each in routes if each["dst_len"]]
 
 
-def default_routes(route: socket.socket) -> list[tuple[str, str]]:
-    """Return (destination, next hop or "") of the default routes that `new_route` would replace."""
-    found = []
-    for each in _routes(route):
-        destination, metric = ("::/0", 1024) if each["family"] == socket.AF_INET6 else ("0.0.0.0/0", None)
-        is_learned = each["proto"] == rtnl.rt_proto["ra"]
-        if not (each["dst_len"] or is_learned) and each.get_attr("RTA_PRIORITY") == metric:
-            found.append((destination, each.get_attr("RTA_GATEWAY") or ""))
-    return found
+def default_hops(route: socket.socket, destination: str) -> list[str]:
+    """Return the next hop, or "", of each default route that `new_route` would replace. A container can have any number
+    of routes, so only the first are read, and the socket must be closed afterwards."""
+    return [
+        each.get_attr("RTA_GATEWAY") or ""
+        for each in _routes(route, _family(destination), limit=1000)
+        if not each["dst_len"]
+        and each["proto"] != rtnl.rt_proto["ra"]
+        and each.get_attr("RTA_PRIORITY") == (1024 if ":" in destination else None)
+    ]
 
 
-def _routes(route: socket.socket) -> Iterator[nlmsg]:
-    """Yield the unicast routes of the main table. A single dump of both families lacks IPv6 if a table is given."""
-    for family in (socket.AF_INET, socket.AF_INET6):
-        message = rtmsg()
-        message["family"] = family
-        message["table"] = _MAIN_TABLE
-        for each in netlink.query(route, message, rtnl.RTM_GETROUTE, dump=True):
-            if (each["type"], each["table"], each["family"]) == (rtnl.rt_type["unicast"], _MAIN_TABLE, family):
-                yield each
+def _routes(route: socket.socket, family: int, limit: int = 0) -> list[nlmsg]:
+    """Return the unicast routes of the main table. A single dump of both families lacks IPv6 if a table is given."""
+    message = rtmsg()
+    message["family"] = family
+    message["table"] = _MAIN_TABLE
+    wanted = (rtnl.rt_type["unicast"], _MAIN_TABLE, family)
+    found = netlink.query(route, message, rtnl.RTM_GETROUTE, dump=True, limit=limit)
+    return [each for each in found if (each["type"], each["table"], each["family"]) == wanted]
 
 
 def _link(message: nlmsg) -> Link:

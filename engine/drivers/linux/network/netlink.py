@@ -149,8 +149,9 @@ def _send(opened: socket.socket, requests: Sequence[bytes]) -> None:
         raise Refused(refused)
 
 
-def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = False) -> list[nlmsg]:
-    """Return the replies to one request, of its own class: all of them for a dump, or one. Raises Refused."""
+def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = False, limit: int = 0) -> list[nlmsg]:
+    """Return the replies to one request, of its own class: all of them for a dump, or one. Raises Refused.
+    limit: stop after so many, which leaves the socket unusable."""
     opened.send(encoded(message, kind, NLM_F_DUMP if dump else 0))
     answers = []
     for answer in _received(opened, type(message)):
@@ -159,7 +160,7 @@ def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = Fals
         if answer["header"]["type"] == NLMSG_DONE:
             break
         answers.append(answer)
-        if not dump:
+        if not dump or len(answers) == limit:
             break
     return answers
 

@@ -277,7 +277,7 @@ class LinuxSandboxes:
         veth = ready.veth if ready is not None else None
         try:
             for join in joins:
-                _check_default_routes(inside, join)
+                _check_default_routes(netns_fd, join)
                 driver = self._kernel.link_drivers.get(join.network.driver)
                 if driver is not None:
                     self._connect_inside(netns_fd, inside, join, driver, made_inside)
@@ -412,7 +412,7 @@ class LinuxSandboxes:
             if link is None:
                 raise PortError("route", f"{endpoint.endpoint_id} is not in the sandbox", fault=Fault.NOT_FOUND)
             try:
-                _check_default_routes(inside, join)
+                _check_default_routes(netns_fd, join)
                 netlink.transact(inside, default_routes(join, link.index))
             except OSError as error:
                 raise _join_failed(error) from error
@@ -437,11 +437,13 @@ def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> 
     _write_sysctls(netns_fd, join)
 
 
-def _check_default_routes(inside: socket.socket, join: Join) -> None:
+def _check_default_routes(netns_fd: int, join: Join) -> None:
     """Raises PortError, see `Join.replaces`."""
-    if join.replaces is not None and (wanted := dict(join.default_routes)):
-        for destination, hop in links.default_routes(inside):
-            if wanted.get(destination, hop) != hop and hop not in join.replaces:
+    if join.replaces is None:
+        return
+    for destination, hop in join.default_routes:
+        with _route_inside(netns_fd) as inside:
+            if not {hop, *join.replaces}.issuperset(links.default_hops(inside, destination)):
                 raise PortError("join", "failed to set gateway: file exists", errno=errno.EEXIST)
 
 

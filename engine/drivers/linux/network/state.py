@@ -173,6 +173,10 @@ class Kernel:
     def prepare(self) -> None:
         """Write what belongs to no network: static rules, forwarding. Idempotent."""
         self.firewall.prepare()
+        if self.ipv6 and self.options.firewall and not self.options.policy.ipv6:
+            # Nobody would withdraw the ports of an earlier start with IPv6, and their addresses are used again.
+            with contextlib.closing(NftablesFirewall(Policy(), self.options.engine_id)) as earlier:
+                earlier.withdraw([each for each in earlier.published() if ":" in each.address])
         self._enable_forwarding("net.ipv4.ip_forward", "ip")
 
     def enable_ipv6_forwarding(self) -> None:

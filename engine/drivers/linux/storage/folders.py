@@ -1,6 +1,6 @@
 """The folders of containers: small generated files that are bind-mounted into them, and their logs.
 
-Files are overwritten in place and never replaced, because a bind mount refers to the original inode.
+Files are overwritten in place, because a bind mount refers to the original inode.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 
 FILE_MODE = 0o644
 EDIT_BYTES_MAX = 1 << 20
+_FLAGS = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
+"""Without O_NONBLOCK, open(2) waits 45 s for a container that has taken a lease on the file."""
 
 
 class LinuxContainerFolders:
@@ -36,7 +38,7 @@ class LinuxContainerFolders:
         folder = self.path(container_id)
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
-            fd = os.open(f"{folder}/{name}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+            fd = _emptied(f"{folder}/{name}")
             try:
                 os.write(fd, content.encode())
                 if self._owner != (0, 0):
@@ -47,7 +49,7 @@ class LinuxContainerFolders:
 
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         with as_port_error(f"edit {name}"), contextlib.suppress(FileNotFoundError):
-            fd = os.open(f"{self.path(container_id)}/{name}", os.O_RDWR | os.O_CLOEXEC)
+            fd = os.open(f"{self.path(container_id)}/{name}", _FLAGS)
             try:
                 _edit(fd, change)
             finally:
@@ -62,6 +64,14 @@ class LinuxContainerFolders:
         except FileNotFoundError:
             return ()
         return tuple(ContainerID(name) for name in names)
+
+
+def _emptied(path: str) -> int:
+    try:
+        return os.open(path, _FLAGS | os.O_CREAT | os.O_TRUNC, FILE_MODE)
+    except BlockingIOError:  # A container that shares the file keeps the old one.
+        os.unlink(path)
+        return os.open(path, _FLAGS | os.O_CREAT, FILE_MODE)
 
 
 def _edit(fd: int, change: Callable[[str], str]) -> None:
