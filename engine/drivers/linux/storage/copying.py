@@ -1,6 +1,6 @@
 """Copies trees: content, owner, modes, times, xattrs, hard links. Standard library only, because workers import it.
 
-Works with directory descriptors, so that no name is resolved twice. Shares blocks if the file system supports it.
+A target that containers can change must be confined (confined.py). Shares blocks if the file system supports it.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ _SMALL_BYTES = 32 << 10
 
 class Copy:
     """links: where files with several names were copied to, by inode. id_map: changes the owners of the copy; None
-    keeps them."""
+    keeps them. mount: the target's path from `confined`, in which the kernel gives paths from its top."""
 
-    def __init__(self, id_map: dict[str, list[tuple[int, int, int]]] | None = None) -> None:
+    def __init__(self, id_map: dict[str, list[tuple[int, int, int]]] | None = None, mount: str = "") -> None:
+        self.mount = mount
         self.links: dict[tuple[int, int], str] = {}
         self._id_map = id_map
 
@@ -106,7 +107,7 @@ def _copy_one(source: int, target: int, name: str, found: os.stat_result, copy: 
     _copy_attributes(here, there, found, copy, follow=False)
     if found.st_nlink > 1:
         # Store the path, because a closed fd's number can be reused for another directory.
-        copy.links[found.st_dev, found.st_ino] = os.path.realpath(f"/proc/self/fd/{target}") + "/" + name
+        copy.links[found.st_dev, found.st_ino] = copy.mount + os.readlink(f"/proc/self/fd/{target}") + "/" + name
 
 
 def copy_content(

@@ -6,7 +6,6 @@ Source: moby daemon/graphdriver/fsdiff.go, pkg/archive changes.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
 from collections.abc import Iterator
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from engine.drivers.linux.storage.overlay_view import lower_entry, names_below
 from engine.drivers.linux.storage.spilling import Table, sorted_names
-from engine.drivers.linux.storage.tar_writer import TreeWriter, header
+from engine.drivers.linux.storage.tar_writer import TreeWriter, header, left_out
 from engine.drivers.linux.storage.unpack import WHITEOUT_PREFIX
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ def changed_size(fields: DiffFields) -> int:
     total = 0
     seen: set[tuple[int, int]] = set()
     for path, kind in compared(fields):
-        with contextlib.suppress(FileNotFoundError):
+        with left_out():
             if kind != DELETED:
                 found = os.lstat(os.fsencode(fields["upper"]) + path)
                 if not stat.S_ISDIR(found.st_mode) and (found.st_dev, found.st_ino) not in seen:
@@ -54,7 +53,7 @@ def archive_compared(writer: TreeWriter, fields: DiffFields) -> None:
             place = directory + b"/" + WHITEOUT_PREFIX + name if directory else WHITEOUT_PREFIX + name
             writer.raw(header(place, mode=0o600))
             continue
-        with contextlib.suppress(FileNotFoundError):
+        with left_out():
             writer.entry(upper + path, path[1:], os.lstat(upper + path))
 
 
@@ -66,7 +65,7 @@ def _walk(upper: bytes, lowers: list[bytes], path: bytes, found: Table) -> bool:
             found[path + b"/" + name], has_changes = b"%d" % DELETED, True
     for name in sorted_names(upper):
         here, place = upper + b"/" + name, path + b"/" + name
-        with contextlib.suppress(FileNotFoundError):
+        with left_out():
             attributes = os.lstat(here)
             below, merged = lower_entry(lowers, name)
             differs_inside = stat.S_ISDIR(attributes.st_mode) and _walk(here, merged, place, found)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from engine.drivers.linux.runtime.supervisor import kernel as mounts
 from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.confined import NO_DEVICES, refuse_devices
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter
@@ -135,6 +136,7 @@ def _enter_running(pid: int) -> None:
     kernel.setns(namespace, kernel.CLONE_NEWNS)
     os.fchdir(root)
     os.chroot(".")
+    refuse_devices()
     os.close(namespace)
     os.close(root)
     if owner >= 0:
@@ -164,6 +166,7 @@ def _enter_bare_root(pid: int) -> bool:
     finally:
         os.close(namespace)
         os.close(own)
+    mounts.set_mount_attributes(tree, b"", NO_DEVICES, recursive=False)
     os.fchdir(tree)
     os.chroot(".")
     os.close(tree)
@@ -208,6 +211,7 @@ def _enter_stopped(fields: FilesFields, *, write: bool) -> None:
     os.close(root)
     if write and fields["readonly"]:
         mounts.set_mount_attributes(-1, os.fsencode(place), mounts.MOUNT_ATTR_RDONLY, recursive=False)
+    mounts.set_mount_attributes(-1, os.fsencode(place), NO_DEVICES, recursive=True)
     os.chroot(place)
 
 

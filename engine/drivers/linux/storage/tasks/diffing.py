@@ -7,12 +7,15 @@ are deleted.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import stat
 import threading
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from engine.drivers.linux.storage.confined import confined
 from engine.drivers.linux.storage.overlay_view import (
     is_opaque,
     is_redirected,
@@ -33,11 +36,12 @@ if TYPE_CHECKING:
 def changes(fields: DiffFields) -> list[tuple[str, int]]:
     """Return (path, kind) sorted by path. fields: upper, lowers (topmost first), whole: whether upper is a complete
     tree instead of an overlay's layer."""
-    if fields.get("whole"):
-        return [(os.fsdecode(path), kind) for path, kind in compared(fields)]
     found: list[tuple[bytes, int]] = []
-    os.chdir(fields["upper"])  # paths inside the container may already have the maximum length
-    _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
+    with _in_upper(fields):
+        if fields.get("whole"):
+            found += compared({**fields, "upper": "."})
+        else:
+            _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
     return [(os.fsdecode(path), kind) for path, kind in sorted(found)]
 
 
@@ -45,13 +49,12 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
     """Write the changes as a layer and return {digest, size, content: the bytes of its files, exact: whether unpacking
     gives the same tree}. fields: as in `changes`, and destination.
     The file is synced, because it becomes a blob by a rename."""
-    with open(fields["destination"], "xb+") as file:
+    with open(fields["destination"], "xb+") as file, _in_upper(fields):
         follower = _Follower(file.fileno())
         writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
         if fields.get("whole"):
-            archive_compared(writer, fields)
+            archive_compared(writer, {**fields, "upper": "."})
         else:
-            os.chdir(fields["upper"])  # see `changes`
             _archive(writer, b".", b"")
             if writer.xattrs_of(b"."):  # the root has no entry
                 writer.is_exact = False
@@ -66,6 +69,16 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
             "content": writer.content_bytes,
             "exact": writer.is_exact,
         }
+
+
+@contextlib.contextmanager
+def _in_upper(fields: DiffFields) -> Iterator[None]:
+    """Work in the tree, because paths in it may already have the maximum length. Only a container's has lowers, and
+    can change meanwhile."""
+    upper = fields["upper"]
+    with confined(upper) if fields["lowers"] or fields.get("whole") else contextlib.nullcontext(upper) as path:
+        os.chdir(path)
+        yield
 
 
 class _Follower:

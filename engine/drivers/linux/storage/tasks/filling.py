@@ -11,6 +11,7 @@ import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.confined import confined
 from engine.drivers.linux.storage.copying import Copy, copy_directory
 
 
@@ -41,4 +42,7 @@ def _fill_one(root: int, path: bytes, volume: str, subpath: str, id_map: Any) ->
         except (FileNotFoundError, NotADirectoryError):
             return
         stack.callback(os.close, source)
-        copy_directory(source, target, Copy(id_map))
+        mount = stack.enter_context(confined(f"/proc/self/fd/{target}"))  # Other containers may use the volume.
+        inside = os.open(mount, os.O_RDONLY | os.O_DIRECTORY)
+        stack.callback(os.close, inside)
+        copy_directory(source, inside, Copy(id_map, mount))

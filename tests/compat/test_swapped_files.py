@@ -1,0 +1,86 @@
+"""A container replaces its files by links and devices while the engine works on them. The test acts for it."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import stat
+import subprocess
+import tarfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+
+import pytest
+
+from engine.drivers.linux.storage.kernel import exchange
+from tests.support.engine import Engine
+
+pytestmark = pytest.mark.root
+SECRET = b"a secret of the host"
+FILES = 200
+
+
+@contextlib.contextmanager
+def repeating(attack: Callable[[], object]) -> Iterator[None]:
+    done = Event()
+
+    def repeat() -> None:
+        while not done.is_set():
+            attack()
+
+    with ThreadPoolExecutor(1) as other:
+        attacker = other.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        attacker.result()
+
+
+def root_of(engine: Engine) -> Path:
+    engine.cli("run", "-d", "--name", "hostile", "busybox", "sleep", "999")
+    return Path(f"/proc/{engine.json('/containers/hostile/json')['State']['Pid']}/root")
+
+
+def test_filling_a_volume_changes_no_file_of_the_host(engine: Engine, tmp_path: Path) -> None:
+    script = "mkdir /d; head -c 30000000 /dev/zero >/d/f; chmod 4777 /d/f"
+    engine.cli("run", "--name", "maker", "busybox", "sh", "-c", script)
+    image = engine.out("commit", "maker")
+    (victim := tmp_path / "victim").touch(0o600)
+    volume = Path(engine.post("/volumes/create", {"Name": "shared"})["Mountpoint"])
+    (link := engine.data_root / "link").symlink_to(victim)
+    with repeating(lambda: link.is_symlink() and (volume / "f").exists() and link.rename(volume / "f")):
+        engine.cli("create", "-v", "shared:/d", image, check=False)
+    link.unlink(missing_ok=True)
+    assert stat.S_IMODE(victim.stat().st_mode) == 0o600
+
+
+def test_a_commit_without_a_pause_reads_no_file_of_the_host(engine: Engine, tmp_path: Path) -> None:
+    root = root_of(engine)
+    (root / "a").mkdir()
+    (root / "b").symlink_to(tmp_path)
+    for number in range(FILES):
+        (root / f"a/{number}").write_bytes(bytes(len(SECRET)))
+        (tmp_path / str(number)).write_bytes(SECRET)
+    with repeating(lambda: exchange(f"{root}/a", f"{root}/b")):
+        images = [engine.cli("commit", "--pause=false", "hostile", check=False).stdout.split()[-1:] for _ in range(6)]
+    for (image,) in filter(None, images):
+        assert SECRET not in engine.request("GET", f"/images/{image}/get")[1]
+
+
+@pytest.mark.parametrize("route", ["export", "archive?path=/d"])
+def test_an_archive_reads_no_device(engine: Engine, route: str) -> None:
+    """/dev/zero stands for the host's disk. The archive may break off instead."""
+    (folder := root_of(engine) / "d").mkdir()
+    (folder / "a").write_bytes(b"x" * 8192)
+    os.mknod(folder / "b", stat.S_IFCHR | 0o600, os.makedev(1, 5))
+    curl = ("curl", "-s", "--unix-socket", engine.socket, f"http://engine/containers/hostile/{route}")
+    with repeating(lambda: exchange(f"{folder}/a", f"{folder}/b")):
+        for _ in range(8):
+            archive = subprocess.run(curl, capture_output=True, check=False, timeout=60).stdout
+            with contextlib.suppress(tarfile.ReadError), tarfile.open(fileobj=io.BytesIO(archive)) as entries:
+                for entry in (each for each in entries if each.name.startswith("d/") and each.isfile()):
+                    assert set(entries.extractfile(entry).read()) == set(b"x")
