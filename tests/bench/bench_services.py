@@ -1,7 +1,7 @@
 """Measures services: `python -m tests.bench.bench_services [planners] [hosts] [silence] [nodes]`; as root.
 
-planners: CPU time on a cluster in memory. hosts: two real engines. silence: four. nodes: three real managers with
-1,000 workers that speak the real protocol from this process, and only take their assignments.
+planners: CPU time on a cluster in memory. hosts: two real engines. silence: four. nodes: three real managers, then one,
+with 1,000 workers that speak the real protocol from this process, and only take their assignments.
 """
 
 from __future__ import annotations
@@ -140,19 +140,20 @@ def throughput(source: str, target: str, address: str, port: int, size: int = 51
 
 def nodes() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with running_hosts(3) as three, standing_in(three[0].name):
-        three.make_swarm(3)
-        for engine in three.engines:
-            engine.cli("node", "update", "--availability", "drain", node_id(engine))
-        trio.run(many_workers, three)
+    for count in (3, 1):
+        with running_hosts(count) as managers, standing_in(managers[0].name):
+            managers.make_swarm(count)
+            for engine in managers.engines:
+                engine.cli("node", "update", "--availability", "drain", node_id(engine))
+            trio.run(many_workers, managers)
 
 
 def cpu_s(engine: Engine) -> float:
     return time.clock_gettime(~engine.process.pid << 3 | 2)  # as clock_getcpuclockid(3) does
 
 
-async def many_workers(three: Hosts) -> None:
-    manager, ports = three[0], [(three.address(engine), 2377) for engine in three.engines]
+async def many_workers(managers: Hosts) -> None:
+    manager, ports = managers[0], [(managers.address(engine), 2377) for engine in managers.engines]
     swarm, network, key = manager.json("/swarm"), TlsNetwork(), certificates.new_key()
     stranger = partial(dial, network, ports[0], Credentials((swarm["TLSInfo"]["TrustRoot"],)))
     addresses = NodeAddresses(local="127.0.0.1", listen="0.0.0.0:2377", advertise="127.0.0.1:2377")
@@ -161,10 +162,10 @@ async def many_workers(three: Hosts) -> None:
     assigned = set[str]()
 
     async def at_rest(what: str, seconds: float = 2 * HEARTBEAT_S) -> None:
-        before = [cpu_s(engine) for engine in three.engines]
+        before = [cpu_s(engine) for engine in managers.engines]
         await trio.sleep(seconds)
         print(f"{what} (the leader first):")
-        for engine, used in zip(three.engines, before):
+        for engine, used in zip(managers.engines, before):
             print(f"  {(cpu_s(engine) - used) * 100 / seconds:.2f} % of a core, {memory(engine):.1f} MiB", flush=True)
 
     async def join() -> None:

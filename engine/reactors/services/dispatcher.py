@@ -105,19 +105,16 @@ class Dispatcher:
             await trio.sleep(QUIET_S)
             if not self._log.node.may_decide:
                 self._sent_away.clear()
-            surplus = list(self._links)[LEADER_LINKS:]
-            for node_id in itertools.islice(filter(self._send_away, surplus), NODES_AT_ONCE):
+            surplus = filter(self._may_send_away, list(self._links)[LEADER_LINKS:])
+            for node_id in itertools.islice(surplus, NODES_AT_ONCE):
+                self._sent_away.add(node_id)
                 self._links[node_id].end()
 
-    def _send_away(self, node_id: NodeID) -> bool:
-        """Decide whether a worker must try its next manager. Each must only once, because it may reach no other."""
+    def _may_send_away(self, node_id: NodeID) -> bool:
+        """Each worker must try its next manager only once, because it may reach no other."""
         cluster, node = self._views.cluster, self._views.nodes.get(node_id)
-        if not (self._log.node.may_decide and cluster and len(cluster.managers) > 1):
-            return False
-        if node is None or node.peer or node_id in self._sent_away:
-            return False
-        self._sent_away.add(node_id)
-        return True
+        has_followers = self._log.node.may_decide and cluster is not None and len(cluster.managers) > 1
+        return has_followers and node is not None and not node.peer and node_id not in self._sent_away
 
     async def _watch_leader(self) -> None:
         while True:
@@ -137,7 +134,8 @@ class Dispatcher:
 
     async def serve(self, frames: Frames, node_id: NodeID) -> None:
         """Run until the node connects again, or this manager is cut off. Raises PortError."""
-        if len(self._links) >= LEADER_LINKS and self._send_away(node_id):
+        if len(self._links) >= LEADER_LINKS and self._may_send_away(node_id):
+            self._sent_away.add(node_id)
             raise PortError("serve assignments", "the leader is busy: ask another manager")
         with trio.move_on_after(LEADERLESS_S) as patience:
             await self._log.read_index()
