@@ -145,6 +145,7 @@ class NetworkConnections:
         """Remove endpoints. The one with the next priority takes the default route (NET-22) and the ports. Returns the
         reports about the ports."""
         await self._sandboxes.leave(state.container_id, leaving, sandbox_gone=False)
+        await self._ports.abandon(state, leaving)
         state, before = self._context.container(state.container_id), state
         if state.run != before.run or not any(
             join.default_routes or join.default_route or join.ports for join in leaving

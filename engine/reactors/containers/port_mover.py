@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -21,6 +22,7 @@ from engine.drivers.ports.network import Join
 from engine.planning.transactions import ports_on
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network_joins import joins_of
+from engine.reactors.tasks import retry_until_done
 
 NAME = "lifecycle"
 
@@ -49,7 +51,7 @@ class PortMover:
         unpublished = ReportPortsMoved(container_id=key, run=state.run)
         os.close(await self._sandboxes.enter(key, state.pid))  # It still runs, so its exit will wait for the turn.
         for join in before:
-            await self._sandboxes.withdraw(key, join)
+            await self._withdraw(state, join)
         after: tuple[Join, ...] = ()
         try:
             if reserve := ports_on(state, network, self._held(state), self._context.host_profile.ephemeral):
@@ -62,9 +64,20 @@ class PortMover:
         except Exception:
             await self._context.report_with_retry(NAME, correlation, unpublished)
             for join in after[:-1]:
-                await self._sandboxes.withdraw(key, join)
+                await self._withdraw(state, join)
             raise
         return (replace(unpublished, carrier=new.endpoint.endpoint_id, ports=ports),)
+
+    async def abandon(self, state: ContainerState, leaving: Sequence[Join]) -> None:
+        """Close the ports at the other endpoints, if the one that carries them leaves. It may get no successor."""
+        if any(join.ports for join in leaving):
+            for join in joins_of(state, self._context.views.networks):
+                if join.other_ports:
+                    await self._withdraw(state, join)
+
+    async def _withdraw(self, state: ContainerState, join: Join) -> None:
+        withdraw = partial(self._sandboxes.withdraw, state.container_id, join)
+        await retry_until_done(withdraw, f"cannot withdraw the ports of {state.name}")
 
     def _held(self, state: ContainerState) -> tuple[PublishedPort, ...]:
         return self._context.application.state(PORTS, STREAM_KEY).held.get(state.container_id, ())
