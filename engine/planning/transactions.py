@@ -23,7 +23,7 @@ from engine.aggregates.values.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.config import EndpointConfig
 from engine.aggregates.values.endpoint_options import wants_ipv6
 from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest, PublishedPort
-from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName, short
+from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.network_drivers import OVERLAY
 from engine.aggregates.values.ports import port_requests
@@ -173,9 +173,6 @@ def allocate(
     """Return the command that allocates a container's endpoint on a network, with its DNS names."""
     config = attachment.config
     wanted = config.ipam_config
-    aliases = tuple(config.aliases or ())
-    hostname = (state.config.hostname,) if state.config.hostname else ()
-    names = dict.fromkeys((state.name, *aliases, short(state.container_id), *hostname))
     return AllocateEndpoint(
         network_id=network_id,
         endpoint_id=endpoint_id,
@@ -183,7 +180,7 @@ def allocate(
         address=wanted.ipv4_address if wanted is not None else "",
         ipv6_address=wanted.ipv6_address if wanted is not None else "",
         mac_address=config.mac_address or state.config.mac_address,
-        dns_names=tuple(names),
+        dns_names=state.dns_names(config.aliases or ()),
         seed=seed,
         ipv6=wants_ipv6(config.driver_opts, state.host.sysctls),
     )

@@ -292,6 +292,18 @@ def test_names_and_files_follow_a_connect_and_a_disconnect(engine: Engine) -> No
     assert engine.out(*files).endswith("nameserver 10.9.9.9")
 
 
+def test_a_name_follows_a_rename(engine: Engine) -> None:
+    """CTR-29, NET-24."""
+    engine.cli("network", "create", "front")
+    serve(engine, "web", "--network", "front", "--hostname", "blue", "--network-alias", "kept")
+    serve(engine, "green", "--network", "front")
+    engine.cli("rename", "web", "old")
+    engine.cli("rename", "green", "web")
+    pages = engine.out("exec", "old", "wget", "-qO-", "web", "old", "kept").splitlines()
+    assert pages == ["page of green", "page of blue", "page of blue"]
+    assert "web" not in engine.json("/containers/old/json")["NetworkSettings"]["Networks"]["front"]["DNSNames"]
+
+
 def test_a_default_route_of_the_container_itself_is_never_replaced(engine: Engine) -> None:
     engine.cli("network", "create", "--internal", "--subnet", "10.72.0.0/24", "vpn")
     serve(engine, "web", "--network", "vpn", "--cap-add", "NET_ADMIN")

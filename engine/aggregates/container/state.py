@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import assert_never
 
 import msgspec
@@ -14,7 +14,7 @@ from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.health import Health, HealthStatus
-from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
+from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
 from engine.aggregates.values.links import Link
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.sealed import EncryptedValue
@@ -164,6 +164,17 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def shut_down(self) -> bool:
         """Whether the container is being stopped because the engine ends."""
         return self.stop is not None and self.stop.shutdown
+
+    def dns_names(self, aliases: Iterable[str]) -> tuple[str, ...]:
+        """Return the container's names on a network, its own first."""
+        return tuple(filter(None, dict.fromkeys((self.name, *aliases, short(self.container_id), self.config.hostname))))
+
+    def names_of(self, endpoint: Endpoint) -> tuple[str, ...]:
+        """Return the names of one of its endpoints. The endpoint has those from before a rename."""
+        if not self.name or endpoint.dns_names[:1] in ((), (self.name,)):
+            return endpoint.dns_names
+        there = (each for each in (*self.networks, *self.connecting) if each.network_id == endpoint.network_id)
+        return self.dns_names(alias for each in there for alias in each.config.aliases or ())
 
     @property
     def has_been_started(self) -> bool:

@@ -203,7 +203,7 @@ def _endpoint(
         "IPv6Gateway": endpoint.ipv6_gateway if endpoint is not None else "",
         "GlobalIPv6Address": endpoint.ipv6_address if endpoint is not None else "",
         "GlobalIPv6PrefixLen": endpoint.ipv6_prefix_length if endpoint is not None else 0,
-        "DNSNames": list(endpoint.dns_names) if endpoint is not None and endpoint.dns_names else None,
+        "DNSNames": list(state.names_of(endpoint)) if endpoint is not None and endpoint.dns_names else None,
     }
     if api_version < (1, 48):
         del row["GwPriority"]

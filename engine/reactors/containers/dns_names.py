@@ -46,11 +46,14 @@ class Names:
     def publish(self, network: NetworkState) -> None:
         if network.user_defined:
             containers = self._context.views.containers
-            names: dict[str, str] = {
-                owner: state.name for owner in network.endpoints if (state := containers.get(owner)) is not None
-            }
+            owners = {key: state for key in network.endpoints if (state := containers.get(key)) is not None}
             shared = self._shared.get(network.network_id, ())
-            self._resolver.publish(network.network_id, (*name_records(network, names), *shared))
+            self._resolver.publish(network.network_id, (*name_records(network, owners), *shared))
+
+    def renamed(self, state: ContainerState) -> None:
+        for network in self._context.views.networks:
+            if state.container_id in network.endpoints:
+                self.publish(network)
 
     def share(self, records: Mapping[NetworkID, tuple[NameRecord, ...]]) -> None:
         """Replace the names that the cluster adds to the zones: of services, and of containers on other nodes."""

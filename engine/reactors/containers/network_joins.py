@@ -11,6 +11,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.network import NetworkState
 from engine.aggregates.values import endpoint_options
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, overlay_mtu
 from engine.drivers.ports.network import Join, NameRecord, NetworkSpec
 from engine.planning.transactions import carrier
@@ -164,15 +165,15 @@ def needs_gateway(planned: Sequence[Join]) -> bool:
     return asked and not any(join.default_route for join in planned)
 
 
-def name_records(network: NetworkState, names: Mapping[str, str]) -> tuple[NameRecord, ...]:
-    """Return the zone of a network: all names of all its endpoints. names: container id -> container name."""
+def name_records(network: NetworkState, owners: Mapping[ContainerID, ContainerState]) -> tuple[NameRecord, ...]:
+    """Return the zone of a network: all names of all its endpoints. Steps of builds have no owner."""
     return tuple(
         NameRecord(
             name=name,
             ipv4_address=endpoint.ipv4_address,
             ipv6_address=endpoint.ipv6_address,
-            container_name=names.get(container_id, ""),
+            container_name=owners[key].name if key in owners else "",
         )
-        for container_id, endpoint in network.endpoints.items()
-        for name in endpoint.dns_names
+        for key, endpoint in network.endpoints.items()
+        for name in (owners[key].names_of(endpoint) if key in owners else endpoint.dns_names)
     )

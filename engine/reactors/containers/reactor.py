@@ -61,6 +61,7 @@ class Lifecycle:
         self._fills = Fills(context, mounts)
         self._updates = Updates(context)
         self._connections = NetworkConnections(context, network)
+        self._names = network.names
         self._removes = Removes(context)
         kept = context.config.live_restore
         self._survivors = [] if kept else [it for it in context.views.containers if it.alive and it.stop is None]
@@ -84,6 +85,8 @@ class Lifecycle:
         state = self._context.application.state(CONTAINER, recorded.key)
         if isinstance(recorded.event, e.ContainerKillRequested):
             self._signal(works, state, recorded)
+        elif isinstance(recorded.event, e.ContainerRenamed):
+            self._names.renamed(state)
         elif isinstance(recorded.event, e.ContainerUnlinked):
             works.begin(
                 ("unlinked", recorded.position), partial(self._connections.unlinked, state, recorded.event.alias)

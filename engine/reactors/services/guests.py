@@ -115,7 +115,7 @@ class Guests:
                 endpoint = local.endpoints.get(container.container_id) if local is not None else None
                 names = tuple(
                     name
-                    for name in (endpoint.dns_names if endpoint else ())
+                    for name in (container.names_of(endpoint) if endpoint else ())
                     if len(name) <= NAME_LENGTH_MAX and name.isascii() and name.isprintable()
                 )
                 if all(each.name != item.network.name for each in attachments):
