@@ -196,7 +196,7 @@ def _of_plugins(event: Event) -> str:
         case grants.AnswerLost(grant=grant):
             return f"plugin {grant.plugin} may keep one {grant.kind.value} for nobody: its answer was lost"
         case grants.GrantRecorded(grant=grant) | grants.GrantReleased(grant=grant):
-            what = f"{grant.kind.value} {grant.address or grant.subnet or short(grant.endpoint_id)}".strip()
+            what = f"{grant.kind.value} {grant.address or grant.subnet or short(grant.owner)}".strip()
             if isinstance(event, grants.GrantRecorded):
                 return f"{what} kept by plugin {grant.plugin}"
             return f"{what} written off: {event.error}" if event.error else f"{what} released by plugin {grant.plugin}"

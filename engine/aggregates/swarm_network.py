@@ -52,7 +52,7 @@ class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """The answer of the IPAM plugin. options: what the driver adds, if it is a plugin too."""
+    """The network's plugins have answered. options: what its driver adds."""
 
     pools: tuple[Pool, ...]
     options: Mapping[str, str] = {}
@@ -82,7 +82,7 @@ class ReleaseGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class RemoveSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReleaseName` for each of `unique_names`. error: why it has got no pools."""
+    """In one transaction with `ReleaseName` for each of `unique_names`. error: how one of its plugins has failed."""
 
     error: str = ""
 
@@ -92,6 +92,7 @@ class SwarmNetworkCreated(Event, frozen=True, kw_only=True):
     at: int
     settings: NetworkSettings
     vni: int = 0
+    awaits_plugins: bool = False
 
 
 class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
@@ -133,8 +134,8 @@ TRANSITIONS: dict[tuple[SwarmNetworkStatus, type[Event]], tuple[SwarmNetworkStat
 
 
 class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
-    """guests: by the id of their container. awaits_pools: its IPAM plugin has not answered yet, and the settings have
-    the pools that the user asked for. error: why the leader has removed it."""
+    """guests: by the id of their container. awaits_plugins: they have not answered yet, so its pools and options
+    are not final. error: why the leader has removed it."""
 
     id: NetworkID
     status: SwarmNetworkStatus = SwarmNetworkStatus.ABSENT
@@ -142,7 +143,7 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
     settings: NetworkSettings = NetworkSettings(name="", driver="")
     vni: int = 0
     guests: Mapping[str, Guest] = {}
-    awaits_pools: bool = False
+    awaits_plugins: bool = False
     error: str = ""
 
     @property
@@ -161,17 +162,23 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def pools(self) -> tuple[Pool, ...]:
         """Those from which the leader allocates addresses."""
-        return self.settings.pools if self.vni and not self.awaits_pools else ()
+        return self.settings.pools if self.vni and not self.awaits_plugins else ()
 
     @property
     def ipam_plugin(self) -> str:
         """The plugin that the leader asks for addresses, or ""."""
         return self.settings.ipam_driver if self.vni and self.settings.ipam_driver != DEFAULT_IPAM else ""
 
+    @property
+    def has_global_plugins(self) -> bool:
+        """Whether the leader calls a plugin for this network."""
+        return bool(self.ipam_plugin) or self.settings.driver_record.is_plugin
+
 
 def unique_names(network: SwarmNetworkState | CreateSwarmNetwork) -> tuple[str, ...]:
     """Return what no other network may have. Two requests that were planned on the same state choose the same VNI, so
-    one is refused and planned again. That also keeps their subnets apart."""
+    one is refused and planned again. That also keeps their subnets apart, because none is planned while a network
+    awaits its plugins."""
     return (network.settings.name, *([f"vni/{network.vni}"] if network.vni else []))
 
 
@@ -182,15 +189,15 @@ def evolve(state: SwarmNetworkState, event: SwarmNetworkEvent) -> SwarmNetworkSt
     match event:
         case SwarmNetworkCreated():
             state = replace(state, created_at=event.at, settings=event.settings, vni=event.vni)
-            return replace(state, awaits_pools=bool(state.ipam_plugin))
+            return replace(state, awaits_plugins=event.awaits_plugins)
         case SwarmPoolsAssigned():
             settings = replace(state.settings, pools=event.pools, options={**state.settings.options, **event.options})
-            return replace(state, settings=settings, awaits_pools=False)
+            return replace(state, settings=settings, awaits_plugins=False)
         case GuestChanged():
             guests = {**state.guests, event.container_id: event.guest}
             return replace(state, guests={key: guest for key, guest in guests.items() if guest is not None})
         case SwarmNetworkRemoved():
-            return replace(state, awaits_pools=False, error=event.error)
+            return replace(state, awaits_plugins=False, error=event.error)
         case _:
             assert_never(event)
 
@@ -202,16 +209,17 @@ SwarmNetworkCommands = (
 
 def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Event, ...]:
     if isinstance(command, CreateSwarmNetwork):
-        return (SwarmNetworkCreated(at=command.at, settings=command.settings, vni=command.vni),)
+        awaits = replace(state, settings=command.settings, vni=command.vni).has_global_plugins
+        return (SwarmNetworkCreated(at=command.at, settings=command.settings, vni=command.vni, awaits_plugins=awaits),)
     if state.status is not SwarmNetworkStatus.PRESENT:
         raise Rejected(Reason.NOT_FOUND, f"network {state.id} not found")
     if isinstance(command, RemoveSwarmNetwork):
         for container_id, guest in state.guests.items():
-            if guest.names and not state.awaits_pools:
+            if guest.names and not state.awaits_plugins:
                 raise refused("FailedPrecondition", f"network {state.id} is in use by container {container_id}")
         return (SwarmNetworkRemoved(name=state.name, error=command.error),)
     if isinstance(command, AssignSwarmPools):
-        return (SwarmPoolsAssigned(pools=command.pools, options=command.options),) if state.awaits_pools else ()
+        return (SwarmPoolsAssigned(pools=command.pools, options=command.options),) if state.awaits_plugins else ()
     if not state.settings.attachable:
         words = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
         raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {words}")

@@ -167,7 +167,8 @@ class Engine:
         """Return the application for `--network-diagnostic-port`."""
         from engine.monitoring.network_diagnostics import diagnostic_app
 
-        return diagnostic_app(lambda: self._reactors.network.assigned)
+        swarm = self._reactors.swarm
+        return diagnostic_app(lambda: swarm.router.in_force if swarm.router is not None else None)
 
     async def until_plugin_collects(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""

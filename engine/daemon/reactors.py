@@ -51,7 +51,7 @@ class Reactors:
         self._context = context
         self.mounts = VolumeMounts(context)
         self.images = Images(context)
-        network = self.network = ContainerNetwork(context)
+        network = ContainerNetwork(context)
         self.builds = Builder(context, self.images, network, lambda: self.swarm.guests)
         self.plugins = PluginService(context, self.images.host_platform)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)

@@ -81,9 +81,9 @@ def _of_services(event: Event) -> str:
         case swarm_network.SwarmNetworkCreated():
             return f"created with driver {event.settings.driver}"
         case swarm_network.SwarmPoolsAssigned():
-            return f"subnet {', '.join(pool.subnet for pool in event.pools)} given by its plugin"
+            return f"accepted by its plugins, with subnet {', '.join(pool.subnet for pool in event.pools)}"
         case swarm_network.SwarmNetworkRemoved() if event.error:
-            return f"removed, because it got no pools: {event.error}"
+            return f"removed, because a plugin failed: {event.error}"
         case task.TaskCreated():
             return f"created: {event.origin.reason}"
         case task.TaskAssigned():

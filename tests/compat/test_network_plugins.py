@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -194,17 +195,33 @@ def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire
         ):
             wire.methods["GetCapabilities"] = lambda _: {"Scope": scope.replace("both", "global")}
             wire.methods |= {"AllocateNetwork": lambda _: {"Options": {"vlan": "7"}}, "FreeNetwork": lambda _: {}}
-            made = engine.out("network", "create", "-d", "wire", "--attachable", *flags, scope)
+            engine.cli("network", "create", "-d", "wire", "--attachable", *flags, scope)
             service = ("--no-resolve-image", "--stop-signal=KILL", f"--name={scope}", f"--network={scope}")
             engine.cli("service", "create", "-d", *service, *SERVE)
             ask = f"for i in $(seq 200); do timeout 2 wget -qO- {scope}/passwd && break; sleep 0.2; done"
             assert "root" in engine.out("run", "--rm", f"--network={scope}", "busybox", "sh", "-c", ask)
         assert wire.asked("CreateNetwork")[-1]["Options"]["com.docker.network.generic"] == {"vlan": "7"}
-        engine.cli("service", "rm", "both")
-        engine.wait_for(lambda: engine.request("DELETE", "/networks/both")[0] == 204, 60)
-        assert wire.asked("FreeNetwork") == [{"NetworkID": made}]
+        for name in ("global", "both"):
+            freed = {"NetworkID": engine.json(f"/networks/{name}")["Id"]}
+            engine.cli("service", "rm", name)
+            engine.wait_for(lambda: engine.request("DELETE", f"/networks/{name}")[0] == 204, 60)
+            engine.wait_for(lambda: freed in wire.asked("FreeNetwork"))
         assert wire.asked("AllocateNetwork")[-1]["IPv4Data"][0]["Gateway"] == "10.79.0.100/24"
         engine.wait_for(lambda: ("pool", "10.79.0.0/24") not in wire.kept)
+        wire.methods["AllocateNetwork"] = lambda _: b""
+        assert "AllocateNetwork" in refusal(engine, "network", "create", "-d", "wire", "unanswered")
+        engine.wait_for(lambda: len(wire.asked("FreeNetwork")) == 3)
+
+        def compete(ipam: str, length: int) -> int:
+            pools = {"Driver": ipam, "Config": [{"Subnet": f"10.80.0.0/{length}"}]}
+            return engine.request(
+                "POST", "/networks/create", {"Name": f"n{length}", "Driver": "overlay", "IPAM": pools}
+            )[0]
+
+        with ThreadPoolExecutor() as clients:
+            assert list(clients.map(compete, ("wire", "wire", "default"), (22, 23, 24))).count(201) == 1
+        engine.cli("network", "rm", "-f", "n22", "n23", "n24")
+        engine.wait_for(lambda: not any(name.startswith("10.80.") for _, name in set(wire.kept)))
     finally:
         engine.cli("swarm", "leave", "--force")
 

@@ -10,6 +10,7 @@ import msgspec
 class GrantKind(enum.Enum):
     POOL = "pool"
     ADDRESS = "address"
+    ALLOCATION = "allocation"
     NETWORK = "network"
     ENDPOINT = "endpoint"
     JOIN = "join"
@@ -17,11 +18,16 @@ class GrantKind(enum.Enum):
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """endpoint_id: "" if it belongs to the network itself; in the cluster's log, the id of a task, service or guest.
+    """owner: the id of an endpoint, or in the cluster's log of a task, service or guest; "" for the network itself.
     subnet: of a pool, and of an address's pool."""
 
     plugin: str
     kind: GrantKind
-    endpoint_id: str = ""
+    owner: str = msgspec.field(default="", name="endpoint_id")
     subnet: str = ""
     address: str = ""
+
+
+def bare_name(plugin: str) -> str:
+    """A managed plugin has two names."""
+    return plugin.removesuffix(":latest")

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import logging
-
 import trio
 from msgspec.structs import replace
 
 from engine.aggregates.cluster_catalog import SWARM_NETWORK
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.swarm_network import CreateSwarmNetwork, SwarmNetworkState
+from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import DEFAULT_IPAM, GATEWAY_NETWORK
+from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.api.context import ApiContext, SwarmManager
 from engine.drivers.ports.drivers import network_drivers
 from engine.errors import PortError
@@ -23,10 +21,9 @@ from engine.planning.networks import PREDEFINED_NAMES
 from engine.planning.services.allocator import taken_addresses
 from engine.planning.services.networks import NODE_NETWORKS, create_swarm_network, data_address, remove_swarm_network
 
-logger = logging.getLogger("ishmael.plugins")
 ATTEMPTS = 20
 REPORTS_S = 2.0
-POOLS_S = 120.0
+PLUGINS_S = 120.0
 
 
 class SwarmNetworks:
@@ -97,30 +94,25 @@ class SwarmNetworks:
         plugin = driver if driver is not None and driver.is_plugin and driver.spans_nodes else None
         network_id = NetworkID(new_id(context.entropy.token(ID_BYTES)))
         for _ in range(ATTEMPTS):
-            *names, create = create_swarm_network(self._views, body, network_id, context.clock.now_ns(), plugin)
-            assert isinstance(create, CreateSwarmNetwork)
-            if plugin is not None and body.ipam_driver == DEFAULT_IPAM:
-                settings, port = create.settings, context.ports.network_plugins()
-                options = await port.allocate_network(plugin.name, network_id, settings.pools, settings.options)
-                create = replace(create, settings=replace(settings, options={**settings.options, **options}))
+            if driver is not None and driver.spans_nodes:  # The subnets of all others must be known.
+                while earlier := next((each for each in self._views.networks if each.awaits_plugins), None):
+                    await self._answered(earlier.id)
+            commands = create_swarm_network(self._views, body, network_id, context.clock.now_ns(), plugin)
             try:
-                await self._manager.execute(*names, create, cause=cause)
+                await self._manager.execute(*commands, cause=cause)
             except Rejected:  # See `unique_names`.
-                await self._free(network_id, create.settings)
                 await self._manager.refresh()
-            else:
-                await self._until_usable(network_id)
-                return network_id
+                continue
+            if error := (await self._answered(network_id)).error:
+                raise PortError("create network", error)
+            return network_id
         raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
 
-    async def _until_usable(self, network_id: NetworkID) -> None:
-        """Wait until the leader has asked the network's IPAM plugin, if it has one."""
-        with trio.move_on_after(POOLS_S):
-            state = await self._manager.until(SWARM_NETWORK, network_id, lambda now: now.name and not now.awaits_pools)
-            if state.error:
-                raise PortError("create network", state.error)
-            return
-        raise Rejected(Reason.UNAVAILABLE, f"network {network_id} still waits for its IPAM plugin")
+    async def _answered(self, network_id: NetworkID) -> SwarmNetworkState:
+        """Wait until the leader has asked the network's plugins, if it has any."""
+        with trio.move_on_after(PLUGINS_S):
+            return await self._manager.until(SWARM_NETWORK, network_id, lambda now: now.name and not now.awaits_plugins)
+        raise Rejected(Reason.UNAVAILABLE, f"network {network_id} still waits for its plugins")
 
     def is_unused(self, network_id: str) -> bool:
         """Whether `prune` removes the network."""
@@ -140,12 +132,3 @@ class SwarmNetworks:
             )
         network = self._views.networks.find(network_id)
         await self._manager.execute(*remove_swarm_network(self._views, network), cause=cause)
-        await self._free(network.id, network.settings)
-
-    async def _free(self, network_id: NetworkID, settings: NetworkSettings) -> None:
-        """Tell a plugin that spans nodes that its network is gone. As in swarmkit, a failure is only logged."""
-        if settings.driver_record.is_plugin:
-            try:
-                await self._context.ports.network_plugins().free_network(settings.driver, network_id)
-            except PortError as error:
-                logger.warning("plugin %s has not freed network %s: %s", settings.driver, network_id, error.message)

@@ -30,6 +30,7 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": sock
 _RELEASES = {
     GrantKind.POOL: "IpamDriver.ReleasePool",
     GrantKind.ADDRESS: "IpamDriver.ReleaseAddress",
+    GrantKind.ALLOCATION: "NetworkDriver.FreeNetwork",
     GrantKind.NETWORK: "NetworkDriver.DeleteNetwork",
     GrantKind.ENDPOINT: "NetworkDriver.DeleteEndpoint",
     GrantKind.JOIN: "NetworkDriver.Leave",
@@ -154,9 +155,6 @@ class RemoteNetworks:
         request = {"NetworkID": network_id, "Options": options, **_by_family(pools, GLOBAL_SPACE)}
         return (await self._call(driver, "NetworkDriver.AllocateNetwork", request, _Allocated)).options
 
-    async def free_network(self, driver: str, network_id: str) -> None:
-        await self._call(driver, "NetworkDriver.FreeNetwork", {"NetworkID": network_id}, Answer)
-
     async def create_network(self, spec: NetworkSpec, pools: tuple[Pool, ...], address_space: str) -> None:
         data = _by_family(pools, address_space)
         options = {
@@ -210,7 +208,7 @@ class RemoteNetworks:
         if grant.subnet:
             kind, request = IPAM, {"PoolID": pool_id, "Address": grant.address}
         else:
-            kind, request = NETWORK, {"NetworkID": network_id, "EndpointID": grant.endpoint_id}
+            kind, request = NETWORK, {"NetworkID": network_id, "EndpointID": grant.owner}
         try:
             await self._find(grant.plugin, kind)
         except PortError as error:

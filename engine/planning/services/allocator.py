@@ -47,8 +47,8 @@ class AddressBook:
         """Return addresses for a task, service or guest on those of the networks that span nodes. Raises Rejected."""
         found: dict[str, tuple[str, ...]] = {}
         for network in (self._views.networks.find(key) for key in network_ids if key not in NODE_NETWORKS):
-            if network.awaits_pools:
-                words = f"network {network.name}: waiting for a pool from plugin {network.ipam_plugin}"
+            if network.awaits_plugins:
+                words = f"network {network.name}: waiting for its plugins"
                 raise AddressPending(Reason.UNAVAILABLE, words)
             if network.pools:
                 found[network.id] = tuple(self._next(network, demand) for demand in demands_of(owner, network, wanted))

@@ -119,7 +119,9 @@ class Assignments:
             return
         if basis[:2] != self._basis[:2]:
             version = tunnel_version(views)
-            self._networks = [_as_tunneled(network, version) for network in views.networks if not network.awaits_pools]
+            self._networks = [
+                _as_tunneled(network, version) for network in views.networks if not network.awaits_plugins
+            ]
             if (peers := _peers(views, self._networks, version)) != self._peers:
                 self._peers = peers
         self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in self._networks}

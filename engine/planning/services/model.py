@@ -105,7 +105,7 @@ class ClusterModel:
 
     def _grant_addresses(self, network: SwarmNetworkState) -> None:
         """An IPAM plugin is assumed to give any free address."""
-        if (ledger := self.views.grants.get(network.id)) is None:
+        if not network.ipam_plugin or (ledger := self.views.grants.get(network.id)) is None:
             return
         self.execute(*(ReportGrantReleased(network_id=network.id, grant=each) for each in ledger.withdrawn))
         held = {each.address for each in ledger.held}
@@ -116,7 +116,7 @@ class ClusterModel:
                 grant = Grant(
                     plugin=network.ipam_plugin,
                     kind=GrantKind.ADDRESS,
-                    endpoint_id=demand.owner,
+                    owner=demand.owner,
                     subnet=pool.subnet,
                     address=address,
                 )

@@ -50,8 +50,8 @@ class PluginAddresses:
         self._network = network
         self._ledger = views.grants.get(network.id) or GrantsState(network_id=network.id)
         withdrawn = set(self._ledger.withdrawn)
-        self._usable = [each for each in self._ledger.held if each.endpoint_id and each not in withdrawn]
-        self._by_owner = {(each.endpoint_id, ":" in each.subnet): each for each in self._usable}
+        self._usable = [each for each in self._ledger.held if each.owner and each not in withdrawn]
+        self._by_owner = {(each.owner, ":" in each.subnet): each for each in self._usable}
 
     def granted(self, demand: Demand) -> str:
         """Return the address. Raises AddressPending."""

@@ -61,6 +61,7 @@ if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.reactors.cluster.manager import Manager
     from engine.reactors.cluster.worker import Worker
     from engine.reactors.services.guests import Guests
+    from engine.reactors.services.router import Router
 
 NO_MANAGER = (
     'This node is not a swarm manager. Use "docker swarm init" or "docker swarm join" to connect this node to swarm and'
@@ -96,6 +97,7 @@ class SwarmService:
         self._networks = networks
         self._support = support
         self.guests: Guests | None = None
+        self.router: Router | None = None
         """Attaches plain containers to the cluster's networks, while this node takes part."""
         self._turn = trio.Lock()
         """Held while this node's role is changed."""
@@ -458,7 +460,7 @@ class SwarmService:
                 async with part.running(), trio.open_nursery() as nursery:
                     run_forever(nursery, "tasks", tasks.run)
                     run_forever(nursery, "description", partial(description.run, part.describe_again))
-                    started, self.guests = True, tasks.guests
+                    started, self.guests, self.router = True, tasks.guests, tasks.router
                     task_status.started()
                     await self._stopping.wait()
                     nursery.cancel_scope.cancel()
@@ -467,7 +469,7 @@ class SwarmService:
                 raise
             self._fail(error, part.agent.identity.unlock_key)
         finally:
-            self._part = self.guests = None
+            self._part = self.guests = self.router = None
             self._ended.set()
 
     async def _restart(self, unlock_key: bytes) -> None:

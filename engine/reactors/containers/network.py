@@ -25,7 +25,6 @@ from engine.reactors.containers.legacy_links import LegacyLinks
 from engine.reactors.containers.network_joins import joins, joins_of
 
 if TYPE_CHECKING:
-    from engine.planning.services.items import Assigned
     from engine.reactors.networks.plugged import PluggedNetworks
 
 
@@ -42,8 +41,6 @@ class ContainerNetwork:
         self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
         """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
         self._turns: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
-        self.assigned: Assigned | None = None
-        """The assignments that the router has last applied, for diagnosis."""
         self.names = Names(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)

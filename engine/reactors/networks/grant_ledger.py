@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -26,7 +26,7 @@ from engine.aggregates.grants import (
     ReportRequestEnded,
     WithdrawGrant,
 )
-from engine.aggregates.values.grants import Grant
+from engine.aggregates.values.grants import Grant, bare_name
 from engine.drivers.ports.network_plugins import NetworkPlugins
 from engine.drivers.ports.plugins import PluginRefused
 from engine.errors import PortError
@@ -54,14 +54,12 @@ class GrantLedger:
         self._log = log
         self._execute = execute
         self._ipam_turns = Turns()
-        """One call of an IPAM plugin at a time for each network: a release must not hit an address that the plugin has
-        just given anew."""
 
     def of(self, network_id: str) -> GrantsState:
         return self._log.state(GRANTS, network_id)
 
-    def held_by(self, network_id: str, endpoint_id: str) -> list[Grant]:
-        return [each for each in self.of(network_id).held if each.endpoint_id == endpoint_id]
+    def held_by(self, network_id: str, owner: str) -> list[Grant]:
+        return [each for each in self.of(network_id).held if each.owner == owner]
 
     async def record(self, network_id: str, grant: Grant, pool_id: str = "") -> None:
         await self._write(RecordGrant(network_id=network_id, grant=grant, pool_id=pool_id))
@@ -81,7 +79,7 @@ class GrantLedger:
     async def asking(self, network_id: str, asked: Grant) -> AsyncIterator[Callable[[Grant, str], None]]:
         """Surround a call whose grant the plugin names. Yield a function that takes the grant and the id of a pool.
         If the block then raises Rejected, the grant is recorded as withdrawn."""
-        async with self._ipam_turns.turn(network_id), _cancelled_late():
+        async with self._ipam_turn(asked), _cancelled_late():
             await self._settle(network_id)
             await self._write(BeginRequest(network_id=network_id, grant=asked))
             given: list[RecordGrant] = []
@@ -100,8 +98,8 @@ class GrantLedger:
 
     async def settle(self, network_id: str) -> None:
         """Give an outcome to a request whose answer was lost, if there is one."""
-        if self.of(network_id).asked is not None:
-            async with self._ipam_turns.turn(network_id):
+        if (asked := self.of(network_id).asked) is not None:
+            async with self._ipam_turn(asked):
                 await self._settle(network_id)
 
     async def _settle(self, network_id: str) -> None:
@@ -109,8 +107,8 @@ class GrantLedger:
         if asked is None:
             return
         if asked.address:
-            held = (grant for key in self._log.live(GRANTS) for grant in self.of(key).held)
-            if not _is_among(asked, held):  # Otherwise the lost answer was a refusal.
+            was_refused = asked in self.of(network_id).held or self._has_other_owner(network_id, asked)
+            if not was_refused:
                 await self._call_release(network_id, asked)
             await self._write(ReportRequestEnded(network_id=network_id, grant=asked, error="no valid answer"))
         else:
@@ -121,13 +119,28 @@ class GrantLedger:
     async def release(self, network_id: str, grants: Sequence[Grant]) -> None:
         """Release grants, newest first. No other task may release the same ones."""
         for grant in reversed(grants):
-            async with self._ipam_turns.turn(network_id) if grant.subnet else contextlib.nullcontext():
+            async with self._ipam_turn(grant) if grant.subnet else contextlib.nullcontext():
                 # If this repeats a release that a crash has interrupted, the address may have a new owner.
-                has_moved = _is_among(grant, (each for each in self.of(network_id).held if each != grant))
+                has_moved = self._has_other_owner(network_id, grant)
                 error = "" if has_moved else await self._call_release(network_id, grant)
                 await self._write(ReportGrantReleased(network_id=network_id, grant=grant, error=error))
             if error:
                 logger.warning("plugin %s has not confirmed the end of a %s: %s", grant.plugin, grant.kind.value, error)
+
+    def _ipam_turn(self, grant: Grant) -> contextlib.AbstractAsyncContextManager[None]:
+        """An IPAM plugin gets one call at a time: a release must not hit an address that it has just given anew."""
+        return self._ipam_turns.turn(bare_name(grant.plugin))
+
+    def _has_other_owner(self, network_id: str, grant: Grant) -> bool:
+        """Whether another grant has the same address from the same pool. Networks may share a pool."""
+        pool_id = self.of(network_id).pool_ids.get(grant.subnet)
+        return bool(grant.address) and any(
+            (other.address, bare_name(other.plugin)) == (grant.address, bare_name(grant.plugin))
+            and (ledger.network_id, other) != (network_id, grant)
+            for ledger in map(self.of, self._log.live(GRANTS))
+            if ledger.pool_ids.get(grant.subnet) == pool_id
+            for other in ledger.held
+        )
 
     async def _call_release(self, network_id: str, grant: Grant) -> str:
         """Return the plugin's error. A refusal is final, because it may mean that the plugin never had the grant."""
@@ -145,7 +158,7 @@ class GrantLedger:
         return words
 
     async def _write(self, *commands: GrantCommand) -> None:
-        correlation = f"grants:{commands[0].grant.endpoint_id or commands[0].network_id}"
+        correlation = f"grants:{commands[0].grant.owner or commands[0].network_id}"
         await retry_until_done(partial(self._execute, correlation, *commands), "cannot record a grant")
 
 
@@ -174,8 +187,3 @@ async def _cancelled_late() -> AsyncIterator[None]:
 
 def _had_no_effect(error: PortError) -> bool:
     return isinstance(error, PluginRefused) or error.retriable
-
-
-def _is_among(grant: Grant, others: Iterable[Grant]) -> bool:
-    """Whether one of the others is the same address."""
-    return bool(grant.address) and any((each.subnet, each.address) == (grant.subnet, grant.address) for each in others)

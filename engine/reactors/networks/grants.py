@@ -11,11 +11,10 @@ import contextlib
 from functools import partial
 
 from engine.aggregates.catalog import GRANTS
-from engine.aggregates.network import NetworkState, NetworkStatus
-from engine.drivers.ports.network_plugins import IpamDriver
+from engine.aggregates.network import NetworkStatus
 from engine.reactors.base import ReactorContext
 from engine.reactors.networks.grant_ledger import GrantLedger
-from engine.reactors.networks.ipam_requests import IpamRequests
+from engine.reactors.networks.ipam_requests import Described, IpamPlugins
 from engine.reactors.tasks import Turns
 
 NAME = "network plugins"
@@ -28,7 +27,7 @@ class Grants(GrantLedger):
         super().__init__(context.ports.network_plugins(), context.application, partial(context.report, NAME))
         self._context = context
         self._turns = Turns()
-        self._unreplayed = set(context.application.live(GRANTS))
+        self.ipams = IpamPlugins(self, context.application.live(GRANTS), self._describe, is_global=False)
 
     def turn(self, network_id: str, endpoint_id: str = "") -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock under which the grants of a network itself, or of an endpoint, are taken and released."""
@@ -44,27 +43,14 @@ class Grants(GrantLedger):
 
     def _ended(self, network_id: str) -> set[str]:
         """Return the owners of grants that the log no longer has: ids of endpoints, and "" for the network."""
-        owners = {each.endpoint_id for each in self.of(network_id).held}
+        owners = {each.owner for each in self.of(network_id).held}
         network = self._context.views.networks.get(network_id)
         if network is None or network.status not in (NetworkStatus.CREATING, NetworkStatus.READY):
             return owners
         return owners - {"", *(each.endpoint_id for each in network.endpoints.values())}
 
-    # -- IPAM plugins without a memory ---------------------------------------------------------------------------------
-
-    async def ipam(self, name: str) -> IpamDriver:
-        """Return an IPAM plugin that is ready for new requests: if it asks for that, it has heard the earlier ones
-        again since the engine's start."""
-        ipam = await self.plugins.ipam_driver(name)
-        bare = name.removesuffix(":latest")
-        async with self._turns.turn(bare):
-            for network in list(self._context.views.networks):
-                if self.awaits_replay(network) and network.settings.ipam_plugin.removesuffix(":latest") == bare:
-                    if ipam.needs_replay:
-                        macs = {str(each.endpoint_id): each.mac_address for each in network.endpoints.values()}
-                        await IpamRequests(self, ipam, network.network_id, network.settings).replay(macs)
-                    self._unreplayed.remove(network.network_id)
-        return ipam
-
-    def awaits_replay(self, network: NetworkState) -> bool:
-        return bool(network.settings.ipam_plugin) and network.network_id in self._unreplayed
+    def _describe(self, network_id: str) -> Described | None:
+        network = self._context.views.networks.get(network_id)
+        if network is None or not network.settings.ipam_plugin:
+            return None
+        return network.settings, {each.endpoint_id: each.mac_address for each in network.endpoints.values()}

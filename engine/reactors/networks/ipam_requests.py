@@ -4,22 +4,62 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings
-from engine.aggregates.values.grants import Grant, GrantKind
+from engine.aggregates.values.grants import Grant, GrantKind, bare_name
 from engine.aggregates.values.subnet import Pool, overlap
 from engine.drivers.ports.network_plugins import FOR_GATEWAY, MAC_OPTION, IpamDriver, Options
 from engine.drivers.ports.plugins import PluginRefused
 from engine.reactors.networks.grant_ledger import GrantLedger
+from engine.reactors.tasks import Turns
 
+logger = logging.getLogger("ishmael.plugins")
 POOL_ATTEMPTS = 64
 SERIAL: Options = {"com.docker.network.ipam.serial": "true"}
 Check = Callable[[str], object]
 """Raises Rejected for an address that cannot be used."""
+Described = tuple[NetworkSettings, Mapping[str, str]]
+"""A network's settings, and the MAC addresses of its endpoints by their ids."""
+
+
+class IpamPlugins:
+    """Has each plugin hear the grants from before this engine's start, or this leader's term, so that it gives nothing
+    twice. On a node, only a plugin that asks for that hears them. earlier: the networks with such grants. describe:
+    returns None for a network that is removed or has no IPAM plugin."""
+
+    def __init__(
+        self,
+        ledger: GrantLedger,
+        earlier: Iterable[str],
+        describe: Callable[[str], Described | None],
+        *,
+        is_global: bool,
+    ) -> None:
+        self._ledger = ledger
+        self._unreplayed = set(earlier)
+        self._describe = describe
+        self._is_global = is_global
+        self._turns = Turns()
+
+    def awaits_replay(self, network_id: str) -> bool:
+        return network_id in self._unreplayed and self._describe(network_id) is not None
+
+    async def caught_up(self, name: str) -> IpamDriver:
+        """Return a plugin when it is ready for new requests. Raises PortError."""
+        ipam = await self._ledger.plugins.ipam_driver(name, is_global=self._is_global)
+        async with self._turns.turn(bare_name(name)):
+            for key in sorted(self._unreplayed):
+                settings, macs = self._describe(key) or (None, {})
+                if settings is not None and bare_name(settings.ipam_driver) == bare_name(name):
+                    if self._is_global or ipam.needs_replay:
+                        await IpamRequests(self._ledger, ipam, key, settings).replay(macs)
+                    self._unreplayed.remove(key)
+        return ipam
 
 
 class IpamRequests:
@@ -73,7 +113,7 @@ class IpamRequests:
         self, owner: str, pools: Sequence[Pool], wanted: str, options: Options, check: Check | None = None
     ) -> tuple[Pool, str, int]:
         """Return the first of the pools for which the plugin gives an address, that address, and its prefix length.
-        owner: see `Grant.endpoint_id`. wanted: a valid address, or ""."""
+        owner: see `Grant.owner`. wanted: a valid address, or ""."""
         *first, last = pools
         for pool in first:
             with contextlib.suppress(PluginRefused):
@@ -84,7 +124,7 @@ class IpamRequests:
         self, owner: str, pool: Pool, wanted: str, options: Options, check: Check | None = None
     ) -> tuple[str, int]:
         plugin, wanted = self._ipam.name, wanted and str(ipaddress.ip_address(wanted))
-        asked = Grant(plugin=plugin, kind=GrantKind.ADDRESS, endpoint_id=owner, subnet=pool.subnet, address=wanted)
+        asked = Grant(plugin=plugin, kind=GrantKind.ADDRESS, owner=owner, subnet=pool.subnet, address=wanted)
         async with self._ledger.asking(self._key, asked) as record:
             address, prefix_length = await self._request_address(asked, options)
             if not address:
@@ -101,19 +141,35 @@ class IpamRequests:
 
     async def replay(self, macs: Mapping[str, str]) -> None:
         """Request again what the ledger has, for a plugin that may not know it. macs: by the id of an endpoint."""
-        pools = {pool.subnet: pool for pool in self._settings.pools}
-        for grant in self._ledger.of(self._key).held:
-            pool = pools.get(grant.subnet, Pool(subnet=grant.subnet))
-            with contextlib.suppress(PluginRefused):  # It has the grant.
-                if grant.kind is GrantKind.POOL:
-                    six = ":" in pool.subnet
-                    pool_id, _ = await self._plugins.request_pool(self._ipam, pool, self._pool_options, six=six)
-                    await self._ledger.record(self._key, grant, pool_id)
-                elif grant.kind is GrantKind.ADDRESS:
-                    options = FOR_GATEWAY if grant.address == pool.gateway else {}
-                    if self._ipam.needs_mac and grant.endpoint_id in macs:
-                        options = {MAC_OPTION: macs[grant.endpoint_id]}
-                    await self._request_address(grant, options)
+        refusals = []
+        for grant in (each for each in self._ledger.of(self._key).held if each.subnet):
+            try:
+                if grant in self._ledger.of(self._key).held:  # It may have been released meanwhile.
+                    await self._request_again(grant, macs.get(grant.owner, ""))
+            except PluginRefused as refusal:
+                refusals.append(refusal.message)
+        if refusals:  # The protocol has no codes that would tell the two cases apart.
+            words = "plugin %s has refused %d repeated requests of network %s: it has them, or may give them again: %s"
+            logger.warning(words, self._ipam.name, len(refusals), self._settings.name, refusals[0])
+
+    async def _request_again(self, grant: Grant, mac: str) -> None:
+        """Containers keep what they have, so any other answer is given back."""
+        pool = next((each for each in self._settings.pools if each.subnet == grant.subnet), Pool(subnet=grant.subnet))
+        if grant.kind is GrantKind.POOL:
+            six = ":" in pool.subnet
+            pool_id, offered = await self._plugins.request_pool(self._ipam, pool, self._pool_options, six=six)
+            given = replace(grant, subnet=offered.subnet)
+        else:
+            options = {MAC_OPTION: mac} if mac and self._ipam.needs_mac else {}
+            address, _ = await self._request_address(grant, FOR_GATEWAY if grant.address == pool.gateway else options)
+            pool_id, given = "", replace(grant, address=address or grant.address)
+        is_stray = given != grant and given not in self._ledger.of(self._key).held
+        if pool_id or is_stray:
+            await self._ledger.record(self._key, given, pool_id)
+        if is_stray:
+            words = "plugin %s has answered the repeated request for %s with %s, and may give the former again"
+            logger.warning(words, grant.plugin, grant.address or grant.subnet, given.address or given.subnet)
+            await self._ledger.release(self._key, [given])
 
     async def _request_address(self, grant: Grant, options: Options) -> tuple[str, int]:
         pool_id, options = (

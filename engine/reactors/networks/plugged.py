@@ -69,9 +69,9 @@ class PluggedNetworks:
     async def catch_up(self, network_id: str) -> None:
         """Bring the plugins of a network, which may be removed, in line with the log."""
         network = self._context.views.networks.get(network_id)
-        if network is not None and self.grants.awaits_replay(network):
+        if network is not None and self.grants.ipams.awaits_replay(network_id):
             try:
-                await self.grants.ipam(network.settings.ipam_plugin)
+                await self.grants.ipams.caught_up(network.settings.ipam_plugin)
             except PortError as error:
                 raise PortError(error.operation, error.message, retriable=True) from error
         await self.grants.release_due(network_id)
@@ -83,7 +83,7 @@ class PluggedNetworks:
         network = self._network(key)
         settings, grants = network.settings, self.grants
         await self.catch_up(key)
-        ipam = await grants.ipam(settings.ipam_plugin) if settings.ipam_plugin else None
+        ipam = await grants.ipams.caught_up(settings.ipam_plugin) if settings.ipam_plugin else None
         async with grants.turn(key):
             # Pools that the log has are kept: a bridge may have their addresses already.
             await grants.release(key, [it for it in grants.held_by(key, "") if not (it.subnet and network.assigned)])
@@ -138,7 +138,7 @@ class PluggedNetworks:
 
     async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
         settings, wanted = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
-        options, ipam = {}, await self.grants.ipam(settings.ipam_plugin)
+        options, ipam = {}, await self.grants.ipams.caught_up(settings.ipam_plugin)
         requests = IpamRequests(self.grants, ipam, network.network_id, settings)
         if ipam.needs_mac:
             options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
@@ -175,9 +175,7 @@ class PluggedNetworks:
             await self._plugins.program_connectivity(driver, endpoint, _options(state, endpoint))
 
     def _taking(self, driver: str, kind: GrantKind, endpoint: Endpoint) -> contextlib.AbstractAsyncContextManager[None]:
-        return self.grants.taking(
-            endpoint.network_id, Grant(plugin=driver, kind=kind, endpoint_id=endpoint.endpoint_id)
-        )
+        return self.grants.taking(endpoint.network_id, Grant(plugin=driver, kind=kind, owner=endpoint.endpoint_id))
 
 
 def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:

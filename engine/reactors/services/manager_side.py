@@ -71,14 +71,14 @@ class ManagerServices:
         finally:
             self.logs.close()
 
-    async def ask_ipam_plugins(self) -> None:
+    async def call_network_plugins(self) -> None:
         """On the leader, until cancelled. The controller is loaded for the first network that needs it."""
         views, log = self._manager.views, self._manager.log.application
-        while not (len(views.grants) or any(each.ipam_plugin for each in views.networks)):
+        while not (len(views.grants) or any(each.has_global_plugins for each in views.networks)):
             await log_grows(log.pump, log.position, "swarm_network")
-        from engine.reactors.services.ipam_controller import IpamController
+        from engine.reactors.services.network_controller import NetworkController
 
-        await IpamController(self._manager, self._network_plugins()).run()
+        await NetworkController(self._manager, self._network_plugins()).run()
 
     async def serve(self, hello: TasksHello | LogsHello, frames: Frames, node_id: NodeID) -> None:
         """Serve a node's connection until it ends. Raises PortError."""

@@ -48,6 +48,8 @@ class Router:
         self._local = LocalNetworks(context)
         self._drivers = context.ports.swarm()
         self._assigned: Assigned | None = None
+        self.in_force = Assigned({})
+        """The assignments that were last applied, possibly those from before a restart."""
         self._applied: DataPath | None = None
         self._creation_errors: dict[str, str] = {}
         self._kernel_errors: Mapping[str, str] = {}
@@ -116,7 +118,6 @@ class Router:
         """Remove everything, because the node has left its cluster."""
         if self._drivers.files.read(ROUTES, ROUTES) is not None:
             await self._route(Assigned({}))
-        self._network.assigned = None
         await self._local.remove_unused(())
         await self._local.remove_gateway()
 
@@ -141,7 +142,7 @@ class Router:
     async def _route(self, assigned: Assigned) -> None:
         local, files = self._context.views.networks, self._drivers.files
         overlays = plan_overlays(assigned, local)
-        self._network.assigned = assigned
+        self.in_force = assigned
         self._network.vips = {overlay.network.id: overlay.vips for overlay in overlays}
         self._network.names.share({overlay.network.id: _records(overlay) for overlay in overlays})
         path = plan_data_path(assigned, self._node_id, overlays, local)

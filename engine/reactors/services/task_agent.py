@@ -69,13 +69,13 @@ class TaskAgent:
         self._support = support
         self._managers = managers
         self._changed = Notifier()
-        self._router = Router(context, support.network, node_id)
+        self.router = Router(context, support.network, node_id)
         self._volumes = NodeVolumes(context, self._changed)
         self._tasks: dict[str, TaskItem] = {}
         self._by_container: dict[str, TaskID] = {}
         self._seen: dict[TaskID, Observation] = {}
         """What the cluster's log does not have yet."""
-        self.guests = Guests(context, self._router, node_id, self._changed)
+        self.guests = Guests(context, self.router, node_id, self._changed)
         self._works: KeyedTasks
         self._executor: Executor
 
@@ -84,8 +84,8 @@ class TaskAgent:
         context = self._context
         async with trio.open_nursery() as nursery:
             self._works = KeyedTasks(nursery)
-            self._executor = Executor(context, self._support, self._router, self._volumes, self._works, self._note)
-            run_forever(nursery, "router", self._router.run)
+            self._executor = Executor(context, self._support, self.router, self._volumes, self._works, self._note)
+            run_forever(nursery, "router", self.router.run)
             run_forever(nursery, "cluster volumes", self._volumes.run)
             run_forever(nursery, "assignments", self._keep_connected)
             run_forever(nursery, "plugins of the host", self._find_plugins)
@@ -99,7 +99,7 @@ class TaskAgent:
         if recorded.kind == "plugin":
             self._executor.look_at_plugins()
         if recorded.kind == "network" or recorded.event.NAME in ("container.started", "container.connected"):
-            self._router.look_again()
+            self.router.look_again()
         self._changed.notify()
 
     def _note(self, task_id: TaskID, seen: Observation) -> None:
@@ -148,7 +148,7 @@ class TaskAgent:
         self._tasks = assigned.all(TaskItem)
         self._by_container = {container_of(key): TaskID(key) for key in self._tasks}
         self.guests.assigned = assigned
-        self._router.assign(assigned)
+        self.router.assign(assigned)
         self._volumes.assign(assigned)
         self._executor.assign(assigned)
         self._changed.notify()

@@ -1,4 +1,4 @@
-"""The leader's calls of IPAM plugins, for networks that span nodes. Source: moby libnetwork/cnmallocator.
+"""The leader's calls of network and IPAM plugins, for networks that span nodes. Source: moby libnetwork/cnmallocator.
 
 The views say what is due (planning/services/plugin_addresses.py), and each answer is a grant in the cluster's log. So
 a new leader continues where the last one was. As in swarmkit, it first repeats all requests to its own plugin.
@@ -15,6 +15,7 @@ import trio
 
 from engine.aggregates.decider import Command, Rejected
 from engine.aggregates.swarm_network import AllocateGuest, AssignSwarmPools, SwarmNetworkState
+from engine.aggregates.values.grants import Grant, GrantKind
 from engine.aggregates.values.subnet import claim_subnet
 from engine.drivers.ports.network_plugins import NetworkPlugins, Options
 from engine.errors import PortError
@@ -22,7 +23,7 @@ from engine.planning.services.allocator import free_address, plan_withdrawals
 from engine.planning.services.networks import address_space, end_swarm_network
 from engine.planning.services.plugin_addresses import Demand, PluginAddresses
 from engine.reactors.networks.grant_ledger import GrantLedger
-from engine.reactors.networks.ipam_requests import IpamRequests
+from engine.reactors.networks.ipam_requests import Described, IpamPlugins, IpamRequests
 from engine.reactors.services.waiting import log_grows
 from engine.reactors.tasks import KeyedTasks, Turns
 
@@ -33,7 +34,7 @@ GATHER_S = 0.02
 Step = Callable[[str], Awaitable[None]]
 
 
-class IpamController:
+class NetworkController:
     """For one term. Its steps take the id of a network, and raise PortError or Rejected."""
 
     def __init__(self, manager: Manager, plugins: NetworkPlugins) -> None:
@@ -42,17 +43,19 @@ class IpamController:
         self._plugins = plugins
         self._ledger = GrantLedger(plugins, manager.log.application, self._execute)
         self._turns = Turns()
-        self._replaying = Turns()
-        self._unreplayed = {each.id for each in self._views.networks if each.ipam_plugin}
+        self._ipams = IpamPlugins(self._ledger, self._views.grants.keys(), self._describe, is_global=True)
 
     async def run(self) -> None:
         """Until cancelled, which is when the leader's term ends."""
         views, log = self._views, self._manager.log.application
+        for network in views.networks:  # Earlier versions made this call without a grant.
+            if network.settings.driver_record.is_plugin and not network.awaits_plugins:
+                await self._ledger.record(network.id, _allocation(network))
         async with trio.open_nursery() as nursery:
             works = KeyedTasks(nursery)
             while True:
                 after = log.position
-                for key in sorted({*views.grants.keys(), *(each.id for each in views.networks if each.ipam_plugin)}):
+                for key in sorted({*views.grants.keys(), *(each.id for each in views.networks if each.awaits_plugins)}):
                     # Each step has its own task, so that the delays after the failures of one hold up no other.
                     for step in self._due(key):
                         works.begin((step.__name__, key), partial(self._make, step, key), lambda: True)
@@ -62,12 +65,12 @@ class IpamController:
     def _due(self, key: str) -> list[Step]:
         network, ledger = self._views.networks.get(key), self._ledger.of(key)
         if network is None:
-            return [self._release]
-        if network.awaits_pools:
+            return [self._catch_up]
+        if network.awaits_plugins:
             return [self._create]
         for_guests = {demand.owner in network.guests for demand in self._unmet(network)}
         due = {
-            self._release: ledger.withdrawn or ledger.asked or key in self._unreplayed,
+            self._catch_up: ledger.withdrawn or ledger.asked or self._ipams.awaits_replay(key),
             self._serve_guest: True in for_guests,
             self._serve_service: False in for_guests,
         }
@@ -75,7 +78,7 @@ class IpamController:
 
     def _unmet(self, network: SwarmNetworkState) -> list[Demand]:
         """A chosen address waits for the planner, because its last owner may just have left."""
-        unmet = PluginAddresses(self._views, network).unmet()
+        unmet = PluginAddresses(self._views, network).unmet() if network.ipam_plugin else []
         if any(each.wanted for each in unmet) and plan_withdrawals(self._views, network):
             return [each for each in unmet if not each.wanted]
         return unmet
@@ -90,36 +93,43 @@ class IpamController:
                 except (PortError, Rejected) as error:
                     raise PortError("allocate addresses", error.message, retriable=True) from error
 
-    async def _release(self, key: str) -> None:
+    async def _catch_up(self, key: str) -> None:
+        """Bring the plugins in line with the log: replay, settle a lost answer, and release what is due."""
         network = self._views.networks.get(key)
-        if network is not None and key in self._unreplayed:
-            await self._requests(network)
+        if network is not None and self._ipams.awaits_replay(key):
+            await self._ipams.caught_up(network.ipam_plugin)
         await self._ledger.settle(key)
         ledger = self._ledger.of(key)
-        await self._ledger.release(key, ledger.held if network is None or network.awaits_pools else ledger.withdrawn)
+        await self._ledger.release(key, ledger.held if network is None or network.awaits_plugins else ledger.withdrawn)
 
     async def _create(self, key: str) -> None:
-        """A network that gets no pools is removed, and its creator gets the reason."""
+        """A network whose plugin fails is removed, and its creator gets the reason."""
         network = self._views.networks.find(key)
         try:
-            await self._release(key)  # What an interrupted attempt has taken.
+            await self._catch_up(key)  # What an interrupted attempt has taken.
             for ledger in self._views.grants:  # The user may want the subnet of a network that was just removed.
                 is_removed = self._views.networks.get(ledger.network_id) is None
-                if is_removed and any(each.plugin == network.ipam_plugin for each in ledger.held):
-                    await self._make(self._release, ledger.network_id)
-            outcome: tuple[Command, ...] = (await self._pools(network),)
+                if is_removed and any(
+                    each.plugin in (network.ipam_plugin, network.settings.driver) for each in ledger.held
+                ):
+                    await self._make(self._catch_up, ledger.network_id)
+            outcome: tuple[Command, ...] = (await self._ask_plugins(network),)
         except (PortError, Rejected) as error:
             outcome = end_swarm_network(network, error.message)
         await self._execute(f"swarm_network:{key}", *outcome)
 
-    async def _pools(self, network: SwarmNetworkState) -> AssignSwarmPools:
-        settings, space = network.settings, address_space(self._views)
-        pools = await (await self._requests(network)).pools(lambda: (*space.networks, *space.host_routes))
-        for pool in pools:
-            claim_subnet(pool.subnet, address_space(self._views).networks)
+    async def _ask_plugins(self, network: SwarmNetworkState) -> AssignSwarmPools:
+        settings, pools = network.settings, network.settings.pools
+        if network.ipam_plugin:
+            ipam, space = await self._ipams.caught_up(network.ipam_plugin), address_space(self._views)
+            requests = IpamRequests(self._ledger, ipam, network.id, settings)
+            pools = await requests.pools(lambda: (*space.networks, *space.host_routes))
+            for pool in pools:  # No other network is created meanwhile: see `unique_names`.
+                claim_subnet(pool.subnet, address_space(self._views).networks)
         options: Options = {}
         if settings.driver_record.is_plugin:
-            options = await self._plugins.allocate_network(settings.driver, network.id, pools, settings.options)
+            async with self._ledger.taking(network.id, _allocation(network)):
+                options = await self._plugins.allocate_network(settings.driver, network.id, pools, settings.options)
         return AssignSwarmPools(network_id=network.id, pools=pools, options=options)
 
     async def _serve_service(self, key: str) -> None:
@@ -138,23 +148,22 @@ class IpamController:
             await self._execute(f"swarm_network:{key}", refusal)
 
     async def _grant(self, network: SwarmNetworkState, demand: Demand) -> None:
-        await self._release(network.id)
-        requests, held = await self._requests(network), {each.address for each in self._ledger.of(network.id).held}
+        await self._catch_up(network.id)
+        ipam = await self._ipams.caught_up(network.ipam_plugin)
+        requests = IpamRequests(self._ledger, ipam, network.id, network.settings)
+        held = {each.address for each in self._ledger.of(network.id).held}
         check = partial(free_address, demand.pools, held, cursors={})
         pools = [check(demand.wanted)[0]] if demand.wanted else demand.pools
         await requests.address(demand.owner, pools, demand.wanted, {}, check)
 
-    async def _requests(self, network: SwarmNetworkState) -> IpamRequests:
-        """Return when the plugin has heard all that earlier leaders got from it, so that it gives nothing twice."""
-        ipam = await self._plugins.ipam_driver(network.ipam_plugin, is_global=True)
-        bare = ipam.name.removesuffix(":latest")
-        async with self._replaying.turn(bare):
-            for other in self._views.networks:
-                if other.id in self._unreplayed and other.ipam_plugin.removesuffix(":latest") == bare:
-                    await IpamRequests(self._ledger, ipam, other.id, other.settings).replay({})
-                    self._unreplayed.remove(other.id)
-        return IpamRequests(self._ledger, ipam, network.id, network.settings)
+    def _describe(self, key: str) -> Described | None:
+        network = self._views.networks.get(key)
+        return (network.settings, {}) if network is not None and network.ipam_plugin else None
 
     async def _execute(self, correlation: str, *commands: Command) -> None:
         with contextlib.suppress(Rejected):  # The network was removed meanwhile.
             await self._manager.duties.execute(*commands, correlation=correlation)
+
+
+def _allocation(network: SwarmNetworkState) -> Grant:
+    return Grant(plugin=network.settings.driver, kind=GrantKind.ALLOCATION)
