@@ -24,7 +24,7 @@ from engine.drivers.plugins.client import decode
 from engine.drivers.plugins.networks import RemoteNetworks
 from engine.drivers.ports.network import Join, NetworkSpec
 from engine.drivers.ports.network_plugins import EndpointOptions, IpamDriver
-from engine.drivers.ports.plugins import LOG, VOLUME, Answer
+from engine.drivers.ports.plugins import LOG, VOLUME, Answer, Plugin
 from engine.errors import PortError
 from tests.support.plugins import Stub
 
@@ -111,3 +111,14 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
 def test_any_log_of_a_plugin_is_entries_or_an_error(entries: list[bytes], rest: bytes) -> None:
     with contextlib.suppress(PortError):
         LocalFormat().plugin_entries(b"".join(len(each).to_bytes(4) + each for each in entries) + rest)
+
+
+async def test_a_managed_plugin_cannot_lead_a_call_to_a_socket_of_the_host(folder: Path) -> None:
+    plugins, own = HostPlugins([], 0), folder / "own.sock"
+    plugins.register("a", Plugin(name="a", address=f"unix://{own}", folders=(("/", str(folder)),)))
+    with Stub(Get=lambda _: {}).serving(own):
+        await plugins.call("a", "VolumeDriver.Get", {}, Answer)
+    own.symlink_to(folder / "host.sock")
+    with Stub().serving(folder / "host.sock") as host, pytest.raises(PortError, match="not a socket"):
+        await plugins.call("a", "VolumeDriver.Get", {}, Answer)
+    assert not host.calls

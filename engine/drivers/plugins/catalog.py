@@ -56,7 +56,7 @@ class HostPlugins:
         from engine.drivers.plugins import client
 
         plugin = await self._activated(name, patient=False)
-        async with contextlib.aclosing(client.stream(plugin.address, self._tls.get(name), method, request)) as parts:
+        async with contextlib.aclosing(client.stream(plugin, self._tls.get(name), method, request)) as parts:
             async for part in parts:
                 yield part
 
@@ -99,5 +99,5 @@ class HostPlugins:
     async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A], patience_s: float) -> A:
         from engine.drivers.plugins import client
 
-        status, body = await client.post(plugin.address, self._tls.get(plugin.name), method, request, patience_s)
+        status, body = await client.post(plugin, self._tls.get(plugin.name), method, request, patience_s)
         return client.decode(method, status, body, answer)

@@ -14,7 +14,8 @@ import msgspec
 import trio
 
 from engine.aggregates.values.go_json import fold
-from engine.drivers.ports.plugins import A, Answer, PluginRefused
+from engine.drivers.plugins.sockets import pinned
+from engine.drivers.ports.plugins import A, Answer, Plugin, PluginRefused
 from engine.errors import Fault, PortError
 
 MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"
@@ -27,7 +28,7 @@ _BROKEN = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.UnsupportedPr
 
 
 async def post(
-    address: str, tls: ssl.SSLContext | None, method: str, request: object, patience_s: float
+    plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object, patience_s: float
 ) -> tuple[int, bytes]:
     """Return status and body. Connecting is tried again for `patience_s`. Raises PortError, retriable if the plugin has
     not seen the request."""
@@ -36,11 +37,13 @@ async def post(
     while True:
         try:
             with trio.fail_after(SLOW_CALL_S.get(method, CALL_S)):
-                async with _posted(address, tls, method, body) as response:
+                async with _posted(plugin, tls, method, body) as response:
                     return response.status, await _body(method, response)
         except httpcore.ConnectError as error:
             if trio.current_time() >= deadline:
-                raise PortError(method, f"{method}: cannot connect to {address}: {error}", retriable=True) from error
+                raise PortError(
+                    method, f"{method}: cannot connect to {plugin.address}: {error}", retriable=True
+                ) from error
         except trio.TooSlowError as error:
             raise PortError(method, f"{method}: context deadline exceeded") from error
         except _BROKEN as error:
@@ -49,10 +52,12 @@ async def post(
         wait_s = min(2 * wait_s, _WAIT_S_MAX)
 
 
-async def stream(address: str, tls: ssl.SSLContext | None, method: str, request: object) -> AsyncGenerator[bytes, None]:
+async def stream(
+    plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object
+) -> AsyncGenerator[bytes, None]:
     """Yield the body of a response as it comes. There is no deadline: the reader ends it. Raises PortError."""
     try:
-        async with _posted(address, tls, method, msgspec.json.encode(request)) as response:
+        async with _posted(plugin, tls, method, msgspec.json.encode(request)) as response:
             if response.status != 200:
                 decode(method, response.status, await _body(method, response), Answer)
             async for part in response.aiter_stream():
@@ -67,14 +72,20 @@ def _lost(method: str, error: Exception) -> PortError:
 
 @contextlib.asynccontextmanager
 async def _posted(
-    address: str, tls: ssl.SSLContext | None, method: str, body: bytes
+    plugin: Plugin, tls: ssl.SSLContext | None, method: str, body: bytes
 ) -> AsyncIterator[httpcore.Response]:
+    address = plugin.address
     path = address.removeprefix("unix://") if address.startswith("unix://") else None
     url = f"{'http://plugin.moby.localhost' if path else address.rstrip('/')}/{method}"
     headers = [(b"Accept", MEDIA_TYPE), (b"Content-Type", MEDIA_TYPE)]
-    async with httpcore.AsyncConnectionPool(uds=path, ssl_context=tls) as pool:
-        async with pool.stream("POST", url, headers=headers, content=body) as response:
-            yield response
+    with contextlib.ExitStack() as stack:
+        try:
+            path = stack.enter_context(pinned(path)) if path and plugin.managed else path
+        except OSError as error:
+            raise httpcore.ConnectError(error.strerror) from error
+        async with httpcore.AsyncConnectionPool(uds=path, ssl_context=tls) as pool:
+            async with pool.stream("POST", url, headers=headers, content=body) as response:
+                yield response
 
 
 async def _body(method: str, response: httpcore.Response) -> bytes:

@@ -7,6 +7,7 @@ import json
 import trio
 
 from engine.build import wire
+from engine.drivers.plugins.sockets import pinned
 from engine.errors import Fault, PortError
 from engine.http2 import grpc
 from engine.http2.connection import Connection, Gone
@@ -26,8 +27,8 @@ _FAULTS = {
 async def call(address: str, method: str, request: wire.Message, answer: type[wire.M]) -> wire.M:
     """address: `unix://PATH`. method: such as `Node/NodeGetInfo`. Raises PortError, without the request's secrets."""
     try:
-        with trio.fail_after(CALL_S):
-            outcome = await _exchange(address.removeprefix("unix://"), method, wire.encode(request))
+        with trio.fail_after(CALL_S), pinned(address.removeprefix("unix://")) as path:
+            outcome = await _exchange(path, method, wire.encode(request))
         if isinstance(outcome, bytes):
             return wire.decode(outcome, answer)
     except trio.TooSlowError:

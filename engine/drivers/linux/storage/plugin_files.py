@@ -27,6 +27,7 @@ from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.plugins.sockets import pinned
 from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.errors import Fault, PortError
 
@@ -135,9 +136,9 @@ class LinuxPluginFiles:
 
     async def listens(self, plugin: Plugin) -> bool:
         path = plugin.address.removeprefix("unix://")
-        with contextlib.suppress(OSError), trio.socket.socket(trio.socket.AF_UNIX) as probe:
-            await probe.connect(path)
-            return not os.path.islink(path)
+        with contextlib.suppress(OSError), pinned(path) as own, trio.socket.socket(trio.socket.AF_UNIX) as probe:
+            await probe.connect(own)
+            return True
         return False
 
     async def keep_only(self, ids: Collection[str]) -> None:

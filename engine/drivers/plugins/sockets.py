@@ -1,0 +1,21 @@
+"""The socket of a managed plugin. The plugin owns its folder, and may put a link to any socket of the host there."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Iterator
+
+
+@contextlib.contextmanager
+def pinned(path: str) -> Iterator[str]:
+    """Yield a path that leads to the socket which is there now, whatever replaces it. Raises OSError."""
+    fd = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        if not stat.S_ISSOCK(os.fstat(fd).st_mode):
+            raise OSError(errno.ENOTSOCK, "not a socket")
+        yield f"/proc/self/fd/{fd}"
+    finally:
+        os.close(fd)
