@@ -65,6 +65,7 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
             "features": {"buildkit": False},
             "runtimes": {"other": {"path": "/usr/bin/other"}},
             "default-runtime": "other",
+            "default-shm-size": "1M",
             "icc": False,
         },
     )
@@ -86,7 +87,8 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
     assert (attributes["max-concurrent-downloads"], attributes["max-concurrent-uploads"]) == ("7", "2")
     assert (attributes["shutdown-timeout"], attributes["live-restore"]) == ("4", "false")
     assert (attributes["runtimes"], attributes["default-runtime"]) == ("other:/usr/bin/other", "other")
-    engine.cli("create", "--runtime", "other", "busybox")
+    made = engine.out("create", "--runtime", "other", "busybox")
+    assert engine.json(f"/containers/{made}/json")["HostConfig"]["ShmSize"] == 1 << 20
     assert "restart of the engine: icc" in engine.log.read_text()
     write(file, {})
     hang_up(engine)
@@ -94,6 +96,7 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
     info = engine.json("/info")
     assert (info["Debug"], info["LiveRestoreEnabled"], info["DefaultRuntime"]) == (False, True, "native")
     assert engine.cli("create", "--runtime", "other", "busybox", check=False).returncode != 0
+    assert "unknown or invalid runtime name: other" in engine.cli("start", made, check=False).stderr
 
 
 @pytest.mark.parametrize(

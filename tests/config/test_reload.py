@@ -24,7 +24,7 @@ def test_every_value_that_is_taken_up_is_told() -> None:
     """SYS-04: by its key in daemon.json."""
     config = DaemonConfig(runtimes={"a": RuntimeConfig(path="/a"), "b": RuntimeConfig(path="/b")})
     told = attributes(config)
-    assert {name.removesuffix("_s").replace("_", "-") for name in RELOADABLE} == set(told)
+    assert {name.removesuffix("_s").removesuffix("_bytes").replace("_", "-") for name in RELOADABLE} == set(told)
     assert told["runtimes"] == "a:/a b:/b"
     assert told["labels"] == "[]"
 

@@ -27,13 +27,13 @@ from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
 from engine.aggregates.container.state import ContainerState, with_log_secrets
-from engine.aggregates.decider import Command, Rejected
+from engine.aggregates.decider import Command, Reason, Rejected
 from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.sysctls import dotted
-from engine.config.daemon import DaemonConfig
+from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
 from engine.drivers.ports.network import Join
 from engine.drivers.ports.runtime import Launch, RootFilesystem, Stdio
 from engine.errors import PortError
@@ -69,7 +69,7 @@ class Starts:
 
     def configure(self, config: DaemonConfig) -> None:
         """Use the foreign runtimes of this configuration for starts from now on."""
-        self._runtimes = {
+        self._runtimes = dict.fromkeys(BUILT_IN_RUNTIMES, "native") | {
             name: shlex.join((runtime.path, *runtime.runtime_args)) for name, runtime in config.runtimes.items()
         }
         """By name: path and arguments, quoted for a shell."""
@@ -240,6 +240,9 @@ class Starts:
 
     async def _launch(self, state: ContainerState, correlation: str) -> int:
         """Start the process with everything that it needs. Return its pid."""
+        runtime = self._runtimes.get(state.runtime)
+        if runtime is None:  # It may have been a sandbox, such as gVisor, so no other takes its place.
+            raise Rejected(Reason.INVALID, f"unknown or invalid runtime name: {state.runtime}")
         endpoints, ports = self._held(state)
         planned = self._network.planned(state, endpoints, ports)
         self._network.legacy_links.check(state, endpoints)
@@ -269,7 +272,7 @@ class Starts:
                     folder=self._network.etc.folder(state),
                     hostname=socket.gethostname(),
                 ),
-                runtime=self._runtimes.get(state.runtime, "native"),
+                runtime=runtime,
                 netns_fd=sandboxing.netns_fd,
                 checkpoint=state.restored_from
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
