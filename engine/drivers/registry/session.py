@@ -18,7 +18,7 @@ from engine.drivers.registry.auth import Challenge, Tokens, challenges
 from engine.drivers.registry.errors import is_tls_failure, refusal, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy, endpoints, is_insecure
-from engine.errors import PortError
+from engine.errors import Fault, PortError
 
 READ, WRITE = "pull", "pull,push"
 
@@ -68,13 +68,16 @@ class Session:
         candidates = self._candidates(domain, writing=ask.actions != READ)
         if "://" in ask.path:  # A URL from the registry is valid only for its own host, so no other endpoint is tried.
             candidates = tuple(one for one in candidates if _same_origin(ask.path, one.base))[:1] or candidates[:1]
+        was_working = False
         for endpoint in candidates:
             try:
                 response = await self._ask(stack, endpoint, ask)
             except (httpx.TransportError, PortError) as error:
                 if isinstance(error, PortError) and not endpoint.mirror:
                     raise
-                trouble = error
+                if not (was_working and is_tls_failure(error)):  # A registry that speaks HTTP always fails at TLS.
+                    trouble = error
+                was_working = endpoint == self._working.get(domain)
                 continue
             if not endpoint.mirror:
                 self._working[domain] = endpoint
@@ -113,7 +116,14 @@ class Session:
         if own is None:  # The registry may have stopped asking for a password, or ask only for some repositories.
             offered = tuple(each for each in offered if each.scheme != "basic")
         for final in (False, True):
-            authorization = await self.tokens.authorization(offered, scope, own, url) if offered else None
+            try:
+                authorization = await self.tokens.authorization(offered, scope, own, url) if offered else None
+            except (httpx.TransportError, PortError) as error:
+                # The token server of a remembered challenge may have moved. The registry names the new one.
+                self._challenges.pop(endpoint.base, None)
+                if final or (isinstance(error, PortError) and error.fault is Fault.UNAUTHORIZED):
+                    raise
+                authorization = None
             if authorization is not None and not _same_origin(url, endpoint.base):
                 authorization = None  # an upload may continue on another host, which has its own authentication
             content = ask.content() if callable(ask.content) else ask.content

@@ -122,6 +122,23 @@ async def test_a_token_is_asked_for_once_and_used_for_what_it_is_for() -> None:
     assert tokens[0][1]["Authorization"] == "Basic " + base64.b64encode(b"ahab:whale").decode()
 
 
+async def test_a_token_server_that_has_moved_is_found_again() -> None:
+    def handle(request: Any) -> None:
+        if request.path.startswith("/token"):
+            return answer(request, 200, b'{"token": "t"}')
+        if request.headers.get("Authorization") != "Bearer t":
+            return answer(request, 401, b"", WWW_Authenticate=f'Bearer realm="http://{realm}/token"')
+        return answer(request, 200, MANIFEST)
+
+    with serving(handle) as server:
+        async with impatient() as client:
+            realm = "127.0.0.1:1"
+            with pytest.raises(PortError, match="refused"):
+                await client.manifest(image_on(server), AHAB)
+            realm = server.address
+            assert (await client.manifest(image_on(server), AHAB)).body == MANIFEST
+
+
 async def test_an_identity_token_is_exchanged_by_post_and_login_gives_one() -> None:
     bodies: list[bytes] = []
 
