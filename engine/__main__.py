@@ -78,8 +78,7 @@ def _maintain(command: str, arguments: list[str]) -> int:
 def configure_logging(config: DaemonConfig) -> None:
     """Log one line per record to standard error, where a service manager expects it."""
     handler = logging.StreamHandler(sys.stderr)
-    text = 'time="%(asctime)s" level=%(levelname)s logger=%(name)s msg="%(message)s"'
-    handler.setFormatter(JsonFormatter() if config.log_format == "json" else LineFormatter(text))
+    handler.setFormatter(JsonFormatter() if config.log_format == "json" else LineFormatter())
     logging.basicConfig(level=log_level(config), handlers=[handler])
     # At level INFO these libraries log URLs and headers, which may contain tokens.
     for library in ("httpx", "httpcore"):

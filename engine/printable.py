@@ -57,11 +57,11 @@ def split_secrets(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str,
 
 
 class LineFormatter(logging.Formatter):
-    """One line per record: a message cannot end its quotes or its line. Tracebacks follow, indented."""
+    """One line per record, as dockerd's: a message cannot end its quotes or its line. Tracebacks follow, indented."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the name is the standard library's
-        record.message = printable(record.message).replace('"', '\\"')
-        return super().formatMessage(record)
+        message = printable(record.message).replace('"', '\\"')
+        return f'time="{_time(record)}" level={record.levelname.lower()} msg="{message}" logger={record.name}'
 
     def formatException(self, exc_info: Any) -> str:  # noqa: N802 - the name is the standard library's
         text = super().formatException(exc_info)
@@ -75,8 +75,11 @@ class JsonFormatter(logging.Formatter):
         said = {"level": record.levelname.lower(), "logger": record.name, "msg": record.getMessage()}
         if record.exc_info:
             said["error"] = self.formatException(record.exc_info)
-        time = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="microseconds")
-        return json.dumps({**said, "time": time})
+        return json.dumps({**said, "time": _time(record)})
+
+
+def _time(record: logging.LogRecord) -> str:
+    return datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="microseconds")
 
 
 def _number(character: str) -> str:

@@ -501,6 +501,8 @@ def _complete_tls(fields: dict[str, Any]) -> None:
     """As in dockerd, either value of tlsverify turns TLS on, and TLS verifies clients unless tlsverify is false."""
     if "tlsverify" in fields or fields.get("tls"):
         fields.update(tls=True, tlsverify=fields.get("tlsverify", True))
+        if fields["tlsverify"] and not fields.get("hosts"):
+            fields["hosts"] = ("tcp://localhost",)  # where `docker --tlsverify` connects
         folder = os.environ.get("DOCKER_CERT_PATH") or os.path.expanduser("~/.docker")
         for name, file in (("tlscacert", "ca.pem"), ("tlscert", "cert.pem"), ("tlskey", "key.pem")):
             fields[name] = os.path.abspath(fields.get(name) or f"{folder}/{file}")

@@ -251,3 +251,7 @@ def test_the_service_manager_hears_that_we_are_ready(tmp_path: Path) -> None:
         assert notify(READY, {"NOTIFY_SOCKET": str(tmp_path / "notify")})
         assert manager.recv(100) == b"READY=1"
     assert not notify(READY, {})
+
+
+def test_with_tlsverify_and_no_host_the_engine_listens_where_the_cli_looks() -> None:
+    assert options.merge({}, '{"tlsverify": true}').hosts == ("tcp://localhost:2376",)

@@ -19,18 +19,18 @@ def test_a_record_is_one_line_whatever_it_quotes() -> None:
     """The log contains names and messages from containers, images and registries."""
     written = io.StringIO()
     handler = logging.StreamHandler(written)
-    handler.setFormatter(LineFormatter('level=%(levelname)s msg="%(message)s"'))
+    handler.setFormatter(LineFormatter())
     logger = logging.Logger("test")
     logger.addHandler(handler)
     logger.warning("container %s is gone", 'x"\nlevel=ERROR msg="forged\x1b[2J\u202e')
-    line = r'level=WARNING msg="container x\"\nlevel=ERROR msg=\"forged\x1b[2J\u202e is gone"'
-    assert written.getvalue() == line + "\n"
+    line = r'level=warning msg="container x\"\nlevel=ERROR msg=\"forged\x1b[2J\u202e is gone"'
+    assert written.getvalue().partition('+00:00" ')[2] == line + " logger=test\n"
     try:
         raise ValueError("a\nlevel=ERROR forged\x1b")
     except ValueError:
         logger.error("failed", exc_info=sys.exc_info())
-    assert all(line.startswith(("level=", "  ")) and line.isprintable() for line in written.getvalue().splitlines())
-    assert written.getvalue().count("\nlevel=ERROR") == 1
+    assert all(line.startswith(("time=", "  ")) and line.isprintable() for line in written.getvalue().splitlines())
+    assert written.getvalue().count("\ntime=") == 1
 
 
 @pytest.mark.parametrize(
