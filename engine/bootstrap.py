@@ -321,7 +321,7 @@ def _drivers(
         files=storage.files,
         folders=folders,
         volumes=volumes,
-        host_paths=LinuxHostPaths(),
+        host_paths=LinuxHostPaths(id_map.root if id_map is not None else None),
         networks=networking.networks,
         sandboxes=networking.sandboxes,
         resolver=networking.resolver,

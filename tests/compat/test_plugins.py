@@ -94,6 +94,7 @@ def test_volumes_are_filled_found_in_the_plugin_and_forgotten_by_force(
     nas.methods["Mount"] = nas.methods["Remove"] = lambda _: {"Err": "offline"}
     engine.wait_for(lambda: len(nas.asked("Unmount")) == len(nas.asked("Mount")))
     assert "offline" in refusal(engine, "run", "--rm", "-v", "new:/data", "busybox", "true")
+    assert len(nas.asked("Unmount")) < len(nas.asked("Mount")), "a refused mount is not undone"
     engine.wait_for(lambda: "offline" in refusal(engine, "volume", "rm", "shared"))
     engine.cli("volume", "rm", "-f", "shared")
     assert (tmp_path / "shared/passwd").exists() and not (engine.data_root / "volumes/shared").exists()

@@ -289,3 +289,8 @@ RUN --mount=from=first,target=/first stat -c %u /first/copied >> /owners
 """})  # fmt: skip
     engine.cli("build", "-t", "remapped", "--secret", "id=s,env=PATH", str(tmp_path))
     assert engine.out("run", "--rm", "remapped", "cat", "/owners").split() == "7:8 3 4 0 0 0 0 0 7".split()
+
+
+def test_a_bind_source_that_the_engine_makes_belongs_to_the_containers_root(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("run", "--rm", "-v", f"{tmp_path}/new/data:/data", "busybox", "touch", "/data/file")
+    assert tmp_path.stat().st_uid == 0 != (tmp_path / "new").stat().st_uid

@@ -13,6 +13,10 @@ from engine.errors import Fault, PortError
 class LinuxHostPaths:
     """The HostPaths port. Source of the messages: moby volume/mounts/validate.go, linux_parser.go."""
 
+    def __init__(self, owner: tuple[int, int] | None) -> None:
+        """owner: uid and gid of the containers' root, if it is remapped. It gets the folders that are created."""
+        self._owner = owner
+
     async def ensure(self, path: str, *, create: bool) -> None:
         if os.path.exists(path):
             return
@@ -23,13 +27,29 @@ class LinuxHostPaths:
                 fault=Fault.INVALID,
             )
         try:
-            os.makedirs(path, 0o755, exist_ok=True)
+            self._make(path)
         except OSError as error:
             raise _not_made(path, error.errno or 0) from error
-        except RecursionError as error:  # makedirs calls itself for each folder of the path
+        except RecursionError as error:  # _make calls itself for each folder of the path
             raise _not_made(path, errno.ENAMETOOLONG) from error
         except ValueError as error:  # a zero byte
             raise _not_made(path, errno.EINVAL) from error
+
+    def _make(self, path: str) -> None:
+        parent, name = os.path.split(path)
+        if not os.path.exists(parent):
+            self._make(parent)
+        # A container may own the parent. No link that it puts in the way meanwhile may lead the chown elsewhere.
+        folder = os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.mkdir(name, 0o755, dir_fd=folder)
+            if self._owner is not None:
+                os.chown(name, *self._owner, dir_fd=folder, follow_symlinks=False)
+        except FileExistsError:
+            if not os.path.isdir(path):
+                raise
+        finally:
+            os.close(folder)
 
     async def relabel(self, path: str, label: str) -> None:
         from engine.drivers.linux.selinux import relabel

@@ -20,7 +20,7 @@ from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
-from engine.drivers.ports.plugins import VOLUME, Answer, Plugin, Plugins
+from engine.drivers.ports.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
 from engine.errors import Fault, PortError
 
 
@@ -56,8 +56,14 @@ class PluggedVolumes(LocalVolumes):
                 return data
             plugin = await self._plugins.find(options[PLUGIN], VOLUME, patient=True)
             with as_port_error("mount volume"):
+                asked_before = self._marker(name).exists()
                 self._marker(name).touch()
-            answer = await self._plugins.call(plugin.name, "VolumeDriver.Mount", self._request(name), _Mounted)
+            try:
+                answer = await self._plugins.call(plugin.name, "VolumeDriver.Mount", self._request(name), _Mounted)
+            except PluginRefused:
+                if not asked_before:  # Plugins count mounts: an `Unmount` would take another user's.
+                    self._marker(name).unlink(missing_ok=True)
+                raise
             source = await trio.to_thread.run_sync(
                 on_host, plugin, answer.mountpoint, limiter=self._limiter, abandon_on_cancel=True
             )
