@@ -390,7 +390,7 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         words = "the container has no address of the swarm: disconnect it, and connect it again"
         raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.settings.name}: {words}")
     if (command.address or command.ipv6_address) and state.predefined:
-        raise Rejected(Reason.INVALID, "user specified IP address is supported on user defined networks only")
+        raise Rejected(Reason.INVALID, "user-specified IP address is supported on user-defined networks only")
     taken = frozenset(
         address for held in state.endpoints.values() for address in (held.ipv4_address, held.ipv6_address) if address
     )

@@ -94,12 +94,12 @@ def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ..
         for port in (port for port in ports if port.host_port):
             slot = (port.protocol, port.host_port)
             taken[slot] = taken.get(slot, frozenset()) | {port.host_ip}
-    given: list[PublishedPort] = []
+    groups = _groups(command.requests)
+    numbers = [0] * len(groups)
     cursor = state.cursor
-    for group in _groups(command.requests):
+    for index, group in sorted(enumerate(groups), key=lambda each: _choice(each[1][0])):
         first = group[0]
         if first.routed:
-            given += [_published(request, 0) for request in group]
             continue
         for number in _candidates(first, command, cursor):
             holders = taken.get((first.protocol, number), frozenset())
@@ -109,8 +109,13 @@ def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ..
             raise Rejected(Reason.SYSTEM, _refused(first))
         taken[(first.protocol, number)] = holders | {request.host_ip for request in group}
         cursor = number if first.first_port == 0 else cursor
-        given += [_published(request, number) for request in group]
-    return tuple(given)
+        numbers[index] = number
+    return tuple(_published(each, number) for group, number in zip(groups, numbers, strict=True) for each in group)
+
+
+def _choice(request: PortRequest) -> tuple[bool, int]:
+    """Sort key: requests with the least choice come first, so that the others cannot take their ports."""
+    return not request.first_port, request.last_port - request.first_port
 
 
 def _published(request: PortRequest, number: int) -> PublishedPort:
@@ -132,7 +137,8 @@ def _groups(requests: tuple[PortRequest, ...]) -> list[tuple[PortRequest, ...]]:
 
 def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Iterator[int]:
     if request.first_port:
-        return iter(range(request.first_port, request.last_port + 1))
+        wanted = range(request.first_port, request.last_port + 1)
+        return chain((n for n in wanted if n not in command.avoid), (n for n in wanted if n in command.avoid))
     first, last = command.ephemeral_first, command.ephemeral_last
     begin = cursor + 1 if first <= cursor < last else first
     return (number for number in chain(range(begin, last + 1), range(first, begin)) if number not in command.avoid)

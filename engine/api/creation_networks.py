@@ -54,6 +54,8 @@ def networks_as_meant(
     config, endpoints, mac_warnings = _with_mac_address(config, host.network_mode, endpoints, version)
     host, endpoints, sysctl_warnings = _with_sysctls(host, endpoints, version)
     host, port_warnings = _with_port_bindings(host, version)
+    if config.network_disabled:  # It overrides every mode, also `host`: moby daemon/oci_linux.go.
+        host, endpoints = replace(host, network_mode="none"), {}
     return NetworkWishes(
         config=config,
         host=host,

@@ -178,7 +178,8 @@ def environment(env: Sequence[str], hostname: str, home: str, *, tty: bool) -> l
             merged[name] = variable
         else:
             merged.pop(name, None)  # `-e NAME` without a value removes the variable.
-    merged.setdefault("HOME", f"HOME={home}")
+    if merged.get("HOME", "HOME=") == "HOME=":  # runc replaces an empty one too.
+        merged["HOME"] = f"HOME={home}"
     return list(merged.values())
 
 

@@ -21,7 +21,6 @@ from engine.aggregates.container.rules import HOST_NETWORK_AND_LINKS, RuleFacts,
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import ImageState
-from engine.aggregates.values import endpoint_options
 from engine.aggregates.values.config import (
     ContainerConfig,
     EndpointConfig,
@@ -34,11 +33,12 @@ from engine.aggregates.values.endpoints import NetworkAttachment
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeName, short
 from engine.aggregates.values.links import Link, parse_link
 from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.ports import port_requests
+from engine.aggregates.values.ports import exposed_ports, port_requests
 from engine.aggregates.values.selinux import SecurityLabels, labels_of, unused_level
 from engine.aggregates.values.volume_drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
+from engine.planning.ipam import check_endpoint
 from engine.planning.volumes import check_driver, mount_options
 from engine.projections.containers import Containers
 from engine.projections.images import Images
@@ -107,6 +107,8 @@ class NewContainers:
         host, warnings = self.checked(request, config)
         check_log_options(host.log_config, self._facts.log_drivers)
         port_requests(config.exposed_ports or {}, host.port_bindings or {}, host.publish_all_ports)
+        # Images may expose ranges, but clients parse each key of a container as one port.
+        config = replace(config, exposed_ports={port: {} for port in exposed_ports(config.exposed_ports or ())} or None)
         config = self._with_hostname(config, host, container_id)
         mounts = self._mounts(config, host)
         runtime = host.runtime or self._daemon.default_runtime
@@ -233,28 +235,11 @@ class NewContainers:
         if host.links and name == host.network_mode and not config.links and host.on_user_network:
             # On a user's network, `--link` is a setting of the endpoint. The CLI sends it in both places.
             config = replace(config, links=host.links)
-        for link in config.links or ():
-            parse_link(link)
         try:
-            endpoint_options.check(config.driver_opts)
+            check_endpoint(network, config)
         except Rejected as error:
             raise Rejected(error.reason, f"invalid config for network {name}: {error.message}") from error
-        if network is None:
-            return NetworkAttachment(name=name, config=config)
-        wanted = config.ipam_config
-        if network.predefined and wanted is not None and (wanted.ipv4_address or wanted.ipv6_address):
-            raise Rejected(
-                Reason.INVALID,
-                "invalid config for network bridge: invalid endpoint settings:\n"
-                "user-specified IP address is supported on user-defined networks only",
-            )
-        if network.predefined and config.aliases and host.network_mode in ("bridge", "host", "none"):
-            raise Rejected(
-                Reason.INVALID,
-                f"invalid config for network {name}: invalid endpoint settings:\n"
-                "network-scoped alias is supported only for containers in user defined networks",
-            )
-        return NetworkAttachment(name=network.settings.name, config=config)
+        return NetworkAttachment(name=name if network is None else network.settings.name, config=config)
 
     def _links(self, host: HostConfig) -> tuple[Link, ...]:
         """CTR-44: legacy links, which apply only to the default network. Source: moby daemon/daemon_unix.go

@@ -8,7 +8,7 @@ daemon/network.go, libnetwork/ipams/defaultipam.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
 import msgspec
@@ -28,6 +28,7 @@ from engine.aggregates.values.subnet import (
     claim_subnet,
     ipam_errors,
     make_pool,
+    parse_address,
     parse_mac_address,
     unique_local_pool,
 )
@@ -35,6 +36,7 @@ from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMCo
 
 ENABLE_IPV4 = "com.docker.network.enable_ipv4"
 ENABLE_IPV6 = "com.docker.network.enable_ipv6"
+_IPV4_MAPPED = ip_network("::ffff:0:0/96")
 INTERFACE_NAME = re.compile(r"(?!\.{1,2}$)[^\s/:%*\"\\\x00-\x1f]{1,15}")
 """Names that the kernel accepts (net/core/dev.c, dev_valid_name) and that have no special meaning in nftables."""
 
@@ -197,40 +199,45 @@ def _pool(config: IPAMConfigBody, *, six: bool, space: AddressSpace, others: Seq
     )
 
 
-def check_connect(network: NetworkState, wanted: EndpointConfig | None) -> None:
+def check_connect(network: NetworkState, wanted: EndpointConfig) -> None:
     """Check the settings for a container's connection to a network (NET-05). Raises Rejected(INVALID)."""
+    check_endpoint(network, wanted)
     if network.settings.driver == HOST.name:
-        raise Rejected(
-            Reason.INVALID, "container cannot be disconnected from host network or connected to host network"
-        )
-    if wanted is None:
-        return
-    if wanted.mac_address:
-        parse_mac_address(wanted.mac_address)
+        words = "cannot connect container to host network - container must be created in host network mode"
+        raise Rejected(Reason.INVALID, words)
+
+
+def check_endpoint(network: NetworkState | None, wanted: EndpointConfig) -> None:
+    """Check the settings of an endpoint, for create and connect. Go clients parse them in every list of containers, so
+    one malformed address would break `docker ps`. network: None if it does not exist yet. Raises Rejected(INVALID)."""
     for link in wanted.links or ():
         parse_link(link)
     endpoint_options.check(wanted.driver_opts)
-    addresses = wanted.ipam_config
-    if addresses is not None and (addresses.ipv4_address or addresses.ipv6_address):
-        check_wanted_addresses(network, addresses)
-    if network.predefined and wanted.aliases:
-        raise Rejected(Reason.INVALID, "network-scoped alias is supported only for containers in user defined networks")
+    if wanted.mac_address:
+        parse_mac_address(wanted.mac_address)
+    errors = list(_address_errors(network, wanted.ipam_config or EndpointIPAMConfig()))
+    if network is not None and network.predefined and wanted.aliases:
+        errors.append("network-scoped aliases are only supported for user-defined networks")
+    if errors:
+        raise Rejected(Reason.INVALID, "invalid endpoint settings:\n" + "\n".join(errors))
 
 
-def check_wanted_addresses(network: NetworkState, wanted: EndpointIPAMConfig) -> None:
+def _address_errors(network: NetworkState | None, wanted: EndpointIPAMConfig) -> Iterator[str]:
     """Static addresses are allowed only on a user's network with a subnet that contains them (NET-11)."""
-    if network.predefined:
-        raise Rejected(Reason.INVALID, "user specified IP address is supported on user defined networks only")
-    if network.settings.ipam_driver == NULL_IPAM:
-        raise Rejected(Reason.INVALID, "null ipam driver does not handle specific address requests")
-    for address, family in ((wanted.ipv4_address, "IPv4"), (wanted.ipv6_address, "IPv6")):
-        if address and not _holds(network, address, family):
-            raise Rejected(Reason.INVALID, "no configured subnet or ip-range contain the IP address " + address)
-
-
-def _holds(network: NetworkState, address: str, family: str) -> bool:
-    try:
-        parsed = ip_address(address)
-    except ValueError:
-        raise Rejected(Reason.INVALID, f"invalid {family} address: {address}") from None
-    return any(parsed in ip_network(pool.subnet, strict=False) for pool in network.settings.pools)
+    for text in wanted.link_local_ips or ():
+        if not parse_address(text).is_link_local or "%" in text:
+            yield f"invalid link local IP address: {text}"
+    for text, version in ((wanted.ipv4_address, 4), (wanted.ipv6_address, 6)):
+        if not text:
+            continue
+        address = parse_address(text)
+        if address.version != version or address.is_unspecified or "%" in text or address in _IPV4_MAPPED:
+            yield f"invalid IPv{version} address: {text}"
+        elif network is None:
+            continue
+        elif network.predefined:
+            yield "user-specified IP address is supported on user-defined networks only"
+        elif network.settings.ipam_driver == NULL_IPAM:
+            yield "null ipam driver does not handle specific address requests"
+        elif not any(address in ip_network(pool.subnet, strict=False) for pool in network.settings.pools):
+            yield f"no configured subnet contains IP address {text}"

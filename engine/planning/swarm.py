@@ -24,6 +24,7 @@ from engine.aggregates.values.cluster import (
     ClusterSpec,
 )
 from engine.aggregates.values.interfaces import HostInterface
+from engine.aggregates.values.subnet import parse_prefix
 
 JOIN_S = 20.0
 PORT = 2377
@@ -146,7 +147,7 @@ def address_pools(request: InitSwarm) -> tuple[tuple[str, ...], int]:
         raise Rejected(Reason.SYSTEM, f"subnet size is out of range: {size}")
     for pool in request.pools:
         try:
-            length = ipaddress.ip_network(pool, strict=False).prefixlen
+            length = parse_prefix(pool).network.prefixlen
         except ValueError as error:
             raise Rejected(Reason.INVALID, f'invalid JSON: netip.ParsePrefix("{pool}"): {error}') from error
         if size < length:

@@ -151,7 +151,7 @@ def other_ports(state: ContainerState, ephemeral: EphemeralRange, find_network: 
     networks = [(request, find_network(request.network_id)) for request in state.networks]
     found = [(request, network) for request, network in networks if network is not None]
     reserve = _reserve_ports(state, found, ephemeral)
-    if all(request.first_port or request.routed for request in reserve.requests):
+    if all(0 < request.first_port == request.last_port or request.routed for request in reserve.requests):
         return ()
     return (ReleasePorts(container_id=state.container_id), reserve)
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from engine.aggregates.container.decide import DECIDER
+from engine.aggregates.container.donors import Kind, donors
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.links import Link
 from engine.projections.states import States
 
@@ -56,6 +58,13 @@ class Containers(States[ContainerState]):
         if container_id not in self._linking:
             return ()
         return tuple(sorted(f"{owner.name}/{link.alias}" for owner, link in self.linking_to(container_id)))
+
+    def network_owner(self, state: ContainerState) -> ContainerID:
+        """Return the container that made this one's network namespace, and has its /etc/hosts, hostname and
+        resolv.conf: itself, or the end of a chain of `--network container:`. That one may have been removed."""
+        while (donor_id := donors(state.host).get(Kind.NETWORK)) and (donor := self.get(donor_id)):
+            state = donor
+        return ContainerID(donor_id or state.container_id)
 
     def find(self, reference: str) -> ContainerState:
         """Find by id, name or unique prefix. Raises Rejected: NOT_FOUND, or INVALID for an ambiguous prefix."""

@@ -171,7 +171,7 @@ def test_a_container_has_one_endpoint_however_often_it_asks() -> None:
 
 def test_an_address_cannot_be_asked_for_on_a_predefined_network() -> None:
     Story(DECIDER, ID).when(create(predefined=True), READY, allocate(address="172.18.0.5")).rejected(
-        Reason.INVALID, "user specified IP address is supported on user defined networks only"
+        Reason.INVALID, "user-specified IP address is supported on user-defined networks only"
     )
 
 

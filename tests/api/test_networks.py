@@ -261,7 +261,7 @@ async def test_connects_that_can_not_be_are_refused(tmp_path: Path) -> None:
             "bridge", Container="plain", EndpointConfig={"IPAMConfig": {"IPv4Address": "172.17.0.9"}}
         ) == (
             400,
-            "user specified IP address is supported on user defined networks only",
+            "invalid endpoint settings:\nuser-specified IP address is supported on user-defined networks only",
         )
 
 

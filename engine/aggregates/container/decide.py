@@ -22,7 +22,7 @@ from engine.aggregates.values.endpoints import NetworkAttachment
 from engine.aggregates.values.signals import SIGKILL, SIGTERM, parse_signal
 
 UPDATE_UNDER_WAY = "another update is under way"
-HOST_NETWORK_IS_FIXED = "container cannot be disconnected from host network or connected to host network"
+HOST_NETWORK_IS_FIXED = "cannot disconnect container from host network - container was created in host network mode"
 NONE_IS_ALONE = "container cannot be connected to multiple networks with one of the networks in private (none) mode"
 SHARED_NETWORK_IS_FIXED = (
     "container sharing network namespace with another container or host cannot be connected to any other network"
@@ -265,9 +265,7 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
 def _connect(state: ContainerState, command: c.ConnectContainer) -> Events:
     attachment = command.attachment
     _check_links_may_change(state)
-    if state.host.network_mode == "host":
-        raise Rejected(Reason.INVALID, HOST_NETWORK_IS_FIXED)
-    if state.host.network_mode.startswith("container:"):
+    if state.host.network_mode == "host" or state.host.network_mode.startswith("container:"):
         raise Rejected(Reason.INVALID, SHARED_NETWORK_IS_FIXED)
     requests = (*state.networks, *state.connecting)
     known = any(_is_of(a, attachment.network_id, attachment.name) for a in requests)

@@ -7,7 +7,6 @@ verifyPlatformContainerSettings, runconfig/hostconfig_unix.go.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -21,7 +20,7 @@ from engine.aggregates.values.etc_files import parse_extra_host
 from engine.aggregates.values.security import FALSE, TRUE
 from engine.aggregates.values.selinux import SecurityLabels
 from engine.aggregates.values.signals import parse_signal
-from engine.aggregates.values.subnet import parse_mac_address
+from engine.aggregates.values.subnet import parse_address, parse_mac_address
 from engine.aggregates.values.sysctls import dotted, sysctl_path
 from engine.aggregates.values.volume_drivers import VolumeDriver
 
@@ -76,21 +75,13 @@ def check(config: ContainerConfig, host: HostConfig, facts: RuleFacts) -> tuple[
     for entry in host.extra_hosts or ():
         parse_extra_host(entry, ANY_GATEWAY)
     for server in filter(None, host.dns or ()):
-        _check_name_server(server)
+        parse_address(server)
     _check_security(host)
     if facts.remapped and host.userns_mode != "host":
         _check_remapped(host)
     _check_sysctls(host)
     _check_absent(host, facts)
     return host, (*warnings, *_network_warnings(host, facts))
-
-
-def _check_name_server(text: str) -> None:
-    """Source: Go's netip.ParseAddr, which moby uses."""
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        _invalid(f'ParseAddr("{text}"): unable to parse IP')
 
 
 def _network_warnings(host: HostConfig, facts: RuleFacts) -> list[str]:

@@ -185,15 +185,16 @@ def _render(media_type: str, config: Descriptor, layers: Sequence[Descriptor]) -
 def parse_image_config(body: bytes) -> ImageConfig:
     """Parse an image configuration. Raises Rejected(INVALID), also for the configuration of an artifact."""
     document = _json_object(body, "image configuration")
-    rootfs = document.get("rootfs")
-    if not isinstance(rootfs, dict) or not isinstance(document.get("os"), str) or not document["os"]:
+    # Some build tools name no system. moby takes the host's then (image.OperatingSystem).
+    rootfs, system = document.get("rootfs"), document.get("os") or "linux"
+    if not isinstance(rootfs, dict) or not isinstance(system, str):
         raise Rejected(Reason.INVALID, "invalid image configuration: no rootfs or os in it")
     diff_ids = tuple(DiffID(_digest(item)) for item in _list(rootfs, "diff_ids"))
     history = document.get("history") or []
     try:
         return ImageConfig(
             architecture=document.get("architecture") or "",
-            os=document["os"],
+            os=system,
             variant=document.get("variant") or "",
             os_version=document.get("os.version") or "",
             created=document.get("created") or "",

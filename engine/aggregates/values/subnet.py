@@ -58,14 +58,21 @@ def unique_local_pool(host_id: str) -> AddressPool:
     return AddressPool(base=f"{base}/48", size=64)
 
 
+def parse_prefix(text: str) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface:
+    """Parse `address/length` as strictly as Go's netip.ParsePrefix, with which clients read it back. Python also takes
+    netmasks, zones and no length at all. Raises ValueError."""
+    interface = ipaddress.ip_interface(text)
+    if "%" in text or not text.endswith(f"/{interface.network.prefixlen}"):
+        raise ValueError("not in CIDR notation")
+    return interface
+
+
 def parse_subnet(text: str) -> IPNetwork:
     """Parse a CIDR whose host bits are zero. Raises Rejected(INVALID)."""
     try:
-        interface = ipaddress.ip_interface(text)
+        interface = parse_prefix(text)
     except ValueError:
         raise Rejected(Reason.INVALID, f"invalid CIDR address: {text}") from None
-    if "/" not in text:
-        raise Rejected(Reason.INVALID, f"invalid CIDR address: {text}")
     if interface.ip != interface.network.network_address:
         raise Rejected(
             Reason.INVALID, f"invalid network config:\ninvalid subnet {text}: it should be {interface.network}"
@@ -246,7 +253,7 @@ def ipam_errors(
     """Return all errors of one IPAM configuration, in moby's words. The caller joins the errors of all configurations
     after `invalid network config:` and answers 400."""
     try:
-        interface = ipaddress.ip_interface(subnet)
+        interface = parse_prefix(subnet)
     except ValueError:
         return [f"invalid subnet {subnet}: invalid CIDR block notation"]
     network = interface.network
@@ -264,7 +271,7 @@ def ipam_errors(
 
 def _range_errors(ip_range: str, subnet: IPNetwork) -> list[str]:
     try:
-        interface = ipaddress.ip_interface(ip_range)
+        interface = parse_prefix(ip_range)
     except ValueError:
         return [f"invalid ip-range {ip_range}: invalid CIDR block notation"]
     if interface.version != subnet.version:
@@ -298,6 +305,14 @@ def mac_address(address: str, seed: bytes) -> str:
     if len(tail) != 4:
         raise ValueError("a MAC address needs four bytes of seed")
     return ":".join(f"{byte:02x}" for byte in b"\x02\x42" + tail)
+
+
+def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Raises Rejected(INVALID) in the words of Go's netip.ParseAddr, which moby uses."""
+    try:
+        return ipaddress.ip_address(text)
+    except ValueError:
+        raise Rejected(Reason.INVALID, f'ParseAddr("{text}"): unable to parse IP') from None
 
 
 def parse_mac_address(text: str) -> str:

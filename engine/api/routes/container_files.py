@@ -90,12 +90,27 @@ def blueprint(context: ApiContext) -> Blueprint:
 async def place(context: ApiContext, name: str) -> AsyncIterator[tuple[FilesRoot, str]]:
     """Yield the tree and the path of a request. They are valid inside the block. Raises Rejected: INVALID without a
     path, NOT_FOUND."""
-    path = Query.of(current_request()).text("path")
+    request = current_request()
+    path = Query.of(request).text("path")
     if not path:
         raise Rejected(Reason.INVALID, "bad parameter: 'path' cannot be empty")
     state = context.views.containers.find(name)
     async with nullcontext() if state.pid else context.mounts.looking(state):
-        yield replace(await files_root(context, state, with_mounts=True), called=name), path
+        root = await files_root(context, state, with_mounts=True)
+        generated = _generated_files(context, state, path) if request.method != "PUT" else ()
+        yield replace(root, called=name, mounts=(*generated, *root.mounts)), path
+
+
+def _generated_files(context: ApiContext, state: ContainerState, path: str) -> tuple[FilesMount, ...]:
+    """Return the generated files of the last run that lie at or below a path. Other reads stay without mounts, and so
+    need no writable layer."""
+    folder = context.ports.folders.path(context.views.containers.network_owner(state))
+    wanted = os.path.normpath("/" + path.lstrip("/"))
+    return tuple(
+        FilesMount(source=f"{folder}/{name}", destination=f"/etc/{name}", rw=False, optional=True)
+        for name in ("hostname", "hosts", "resolv.conf")
+        if wanted in ("/", "/etc", f"/etc/{name}") and all(it.destination != f"/etc/{name}" for it in state.mounts)
+    )
 
 
 async def _holding(stack: AsyncExitStack, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -52,7 +52,7 @@ def log_query(query: Query, now_ns: int) -> LogQuery:
     """Parse the parameters. Raises Rejected(INVALID) if no stream is chosen, or for an invalid number."""
     stdout, stderr = query.flag("stdout"), query.flag("stderr")
     if not (stdout or stderr):
-        raise Rejected(Reason.INVALID, "Bad parameters: you must choose at least one stream")
+        raise Rejected(Reason.INVALID, "must specify at least one of 'stdout' or 'stderr'")
     tail = query.text("tail")
     # moby treats any value that is not a number as "all"
     lines = int(tail) if re.fullmatch(r"[0-9]{1,18}", tail) else ALL_LINES

@@ -98,6 +98,7 @@ class _Reads:
             networks=context.views.networks,
             exec_ids=[exec_.exec_id for exec_ in context.views.execs.of(state.container_id) if exec_.pid],
             folder=context.ports.folders.path(state.container_id),
+            etc_folder=context.ports.folders.path(context.views.containers.network_owner(state)),
             storage_driver=context.config.storage_driver,
             graph=context.ports.rootfs.describe(state.container_id, state.layers),
             default_runtime=context.config.default_runtime,

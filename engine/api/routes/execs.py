@@ -172,9 +172,9 @@ async def start_exec(
     now = context.clock.now_ns()
     command = StartExec(exec_id=state.exec_id, at=now, detach=body.detach, tty=body.tty, height=height, width=width)
     cause = cause_of(request)
+    _check_startable(context, state)
     if body.detach:
         return await _start_detached(context, command, cause)
-    _check_startable(context, state)
     spec = state.spec
     async with hijack(request, multiplexed=not body.tty) as client, trio.open_nursery() as nursery:
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.ids import short
+from engine.aggregates.values.cluster import TASK_LABEL
 from engine.api.filters import Filters
 from engine.api.shapes.containers import ports_rows, status_of
 
@@ -73,7 +73,7 @@ class ContainerFilter:
             return True
         filters = self._filters
         return (
-            not self._is_task
+            ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
             and filters.labels("label", state.config.labels)
             and self._named(state)
             and filters.prefix("id", state.container_id)
@@ -164,8 +164,8 @@ def _expanded(key: str, value: str) -> frozenset[str]:
 
 def image_name(state: ContainerState, images: Any) -> str:
     """Return the IMAGE column: the name from which the container was created if it still refers to the same image, else
-    the short id."""
+    the id."""
     named = images.lookup(state.config.image)
     if named is not None and named.image_id == state.image_id:
         return state.config.image
-    return short(state.image_id)
+    return state.image_id

@@ -186,8 +186,8 @@ def _endpoint(
 ) -> dict[str, Any]:
     config = attachment.config
     aliases = list(config.aliases) if config.aliases is not None else None
-    if api_version < (1, 45) and aliases is not None:
-        aliases.append(short(state.container_id))
+    if api_version < (1, 45) and attachment.name not in ("bridge", "host", "none"):
+        aliases = list(dict.fromkeys((*(aliases or ()), short(state.container_id), state.config.hostname)))
     row: dict[str, Any] = {
         "IPAMConfig": full(config.ipam_config) if config.ipam_config is not None else None,
         "Links": list(config.links) if config.links is not None else None,
@@ -251,6 +251,7 @@ def inspection(
     networks: Any,
     exec_ids: Iterable[str],
     folder: str,
+    etc_folder: str,
     storage_driver: str,
     graph: Mapping[str, Any],
     default_runtime: str,
@@ -258,8 +259,8 @@ def inspection(
     links: Sequence[str],
     api_version: tuple[int, int],
 ) -> dict[str, Any]:
-    """`GET /containers/{id}/json`. folder: the container's own. graph: `GraphDriver.Data`. apparmor: whether the host
-    has it. links: `/db:/web/database`."""
+    """`GET /containers/{id}/json`. folder: the container's own. etc_folder: has its generated files. graph:
+    `GraphDriver.Data`. apparmor: whether the host has it. links: `/db:/web/database`."""
     path, arguments = command_of(state)
     ids = list(exec_ids)
     return {
@@ -269,9 +270,9 @@ def inspection(
         "Args": arguments,
         "State": state_document(state, probes),
         "Image": state.image_id,
-        "ResolvConfPath": posixpath.join(folder, "resolv.conf") if state.has_been_started else "",
-        "HostnamePath": posixpath.join(folder, "hostname") if state.has_been_started else "",
-        "HostsPath": posixpath.join(folder, "hosts") if state.has_been_started else "",
+        "ResolvConfPath": posixpath.join(etc_folder, "resolv.conf") if state.has_been_started else "",
+        "HostnamePath": posixpath.join(etc_folder, "hostname") if state.has_been_started else "",
+        "HostsPath": posixpath.join(etc_folder, "hosts") if state.has_been_started else "",
         "LogPath": log_path(state, folder),
         "Name": f"/{state.name}",
         "RestartCount": state.restart_count,
@@ -318,6 +319,9 @@ def _host_config(
     document["RestartPolicy"]["Name"] = document["RestartPolicy"]["Name"] or "no"
     document["LogConfig"]["Config"] = document["LogConfig"]["Config"] or {}
     document["PortBindings"] = document["PortBindings"] or {}
+    for bindings in document["PortBindings"].values():
+        for binding in bindings or ():
+            binding["HostIp"] = binding["HostIp"].strip("[]")  # Old clients send brackets, new ones cannot read them.
     document |= WINDOWS_ONLY
     document["Mounts"] = [sparse(mount) for mount in state.host.mounts or ()] or None
     for absent in ("Annotations", "Init", "Mounts", "StorageOpt", "Sysctls", "Tmpfs"):

@@ -56,10 +56,16 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
     """Those that lead to another endpoint. On a routed network they are open at this one's address too."""
     fixed: bool = False
     sysctls: Mapping[str, str] = {}
+    link_local: tuple[str, ...] = ()
+    """Further addresses of the interface (`--link-local-ip`). The user manages them, and they may be shared."""
     openings: tuple[Opening, ...] = ()
     replaces: frozenset[str] | None = None
     """In a running container: the next hops of the default routes that the engine has made. Any other is the
     container's own, perhaps into a VPN, and the request fails rather than replace it."""
+
+    @property
+    def has_ipv6(self) -> bool:
+        return bool(self.endpoint.ipv6_address) or any(":" in address for address in self.link_local)
 
     @property
     def default_routes(self) -> list[tuple[str, str]]:

@@ -195,6 +195,8 @@ class FilesMount(msgspec.Struct, frozen=True, kw_only=True):
     rw: bool
     subpath: str = ""
     lowers: tuple[str, ...] = ()
+    optional: bool = False
+    """Left out if the source does not exist."""
 
 
 class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):

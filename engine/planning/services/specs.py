@@ -39,6 +39,7 @@ from engine.aggregates.values.service import (
     TaskID,
     UpdatePolicy,
 )
+from engine.aggregates.values.subnet import parse_address
 from engine.planning.services.constraints import parse_constraint
 from engine.planning.services.templates import TaskTemplates
 
@@ -238,6 +239,8 @@ def _container(container: ContainerSpec) -> ContainerSpec:
     )
     choice((privileges.app_armor or Confinement()).mode, ("default", "disabled"), 'invalid AppArmor mode: "{}"')
     _check_references(container)
+    for server in filter(None, container.dns_config.nameservers if container.dns_config else ()):
+        parse_address(server)
     isolation = choice(container.isolation, ("default",), "invalid isolation '{}' on linux")
     return replace(container, isolation=isolation, mounts=tuple(map(_mount, container.mounts)))
 

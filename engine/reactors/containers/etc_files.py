@@ -9,7 +9,6 @@ import msgspec
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values import etc_files as render
 from engine.aggregates.values.endpoints import Endpoint
-from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.sysctls import has_ipv6
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.dns_names import Names
@@ -27,6 +26,7 @@ class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
 class EtcFiles:
     def __init__(self, context: ReactorContext, names: Names, legacy_links: LegacyLinks) -> None:
         self._folders = context.ports.folders
+        self._containers = context.views.containers
         self._networks = context.views.networks
         self._host_profile = context.host_profile
         self._config = context.config
@@ -45,7 +45,7 @@ class EtcFiles:
         if mode.startswith("container:"):
             # The folder also contains the log of the container's own output.
             await self._folders.write(state.container_id, {})
-            donor = self._folders.path(ContainerID(mode.partition(":")[2]))
+            donor = self._folders.path(self._containers.network_owner(state))
             return EtcPaths(hosts=f"{donor}/hosts", hostname=f"{donor}/hostname", resolv_conf=f"{donor}/resolv.conf")
         files = {
             "hostname": render.hostname(state.config.hostname),

@@ -10,6 +10,7 @@ from engine.aggregates.container.commands import ReportStarted
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.network import NetworkState
 from engine.aggregates.values import endpoint_options
+from engine.aggregates.values.config import EndpointConfig
 from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network_drivers import MTU_OPTION, OVERLAY, overlay_mtu
@@ -63,28 +64,28 @@ def joins(
             found.append((endpoint, network))
     gateway = _gateway(found, requests)
     second = _second_gateways(found, requests, gateway)
-    wished = [_options(network, requests) for _, network in found]
-    named = _interfaces(found, [endpoint_options.interface_name(each) for each in wished])
+    wished = [_config(network, requests) for _, network in found]
+    named = _interfaces(found, [endpoint_options.interface_name(each.driver_opts) for each in wished])
     return tuple(
         Join(
             network=spec_of(network),
             endpoint=endpoint,
             endpoint_name=name,
             interface=interface,
-            fixed=bool(endpoint_options.interface_name(options)),
-            sysctls=endpoint_options.sysctls(options),
+            fixed=bool(endpoint_options.interface_name(config.driver_opts)),
+            sysctls=endpoint_options.sysctls(config.driver_opts),
+            link_local=(config.ipam_config.link_local_ips or ()) if config.ipam_config else (),
             default_route=endpoint.endpoint_id == gateway,
             second_gateway=second.get(endpoint.endpoint_id, ""),
             ports=ports if endpoint.endpoint_id == (carrier or gateway) else (),
             other_ports=() if endpoint.endpoint_id == (carrier or gateway) else ports,
         )
-        for (endpoint, network), options, interface in zip(found, wished, named, strict=True)
+        for (endpoint, network), config, interface in zip(found, wished, named, strict=True)
     )
 
 
-def _options(network: NetworkState, requests: Mapping[str, NetworkAttachment]) -> Mapping[str, str]:
-    request = requests.get(network.network_id) or requests.get(network.settings.name)
-    return (request.config.driver_opts or {}) if request is not None else {}
+def _config(network: NetworkState, requests: Mapping[str, NetworkAttachment]) -> EndpointConfig:
+    return (requests.get(network.network_id) or requests.get(network.settings.name) or NO_WISH).config
 
 
 def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], asked: Sequence[str]) -> list[str]:

@@ -149,7 +149,7 @@ class PluggedNetworks:
                 pool for pool in settings.pools if overlap(pool.subnet, address or ("::/0" if six else "0.0.0.0/0"))
             ]
             if address and not pools:
-                raise Rejected(Reason.INVALID, f"no configured subnet or ip-range contain the IP address {address}")
+                raise Rejected(Reason.INVALID, f"no configured subnet contains IP address {address}")
             if pools:
                 given = await requests.address(endpoint.endpoint_id, pools, address, options)
                 endpoint = addressed(endpoint, settings, *given)

@@ -597,18 +597,11 @@ def test_an_update_of_nothing_is_nothing() -> None:
     assert outcome(DECIDER, live(create()), nothing) == "nothing"
 
 
-@pytest.mark.parametrize(
-    ("mode", "words"),
-    [
-        ("host", "container cannot be disconnected from host network or connected to host network"),
-        (
-            "container:" + ID,
-            "container sharing network namespace with another container or host cannot be connected to any other "
-            "network",
-        ),
-    ],
-)
-def test_a_container_without_a_network_namespace_of_its_own_joins_no_network(mode: str, words: str) -> None:
+@pytest.mark.parametrize("mode", ["host", "container:" + ID])
+def test_a_container_without_a_network_namespace_of_its_own_joins_no_network(mode: str) -> None:
+    words = (
+        "container sharing network namespace with another container or host cannot be connected to any other network"
+    )
     made = replace(create(), host=HostConfig(network_mode=mode))
     Story(DECIDER, ID, *history(made)).when(CONNECT).rejected(INVALID, words)
 

@@ -114,6 +114,7 @@ def configuration(join: Join, index: int) -> list[bytes]:
         requests.append(links.new_address(index, endpoint.ipv4_address, endpoint.ipv4_prefix_length))
     if endpoint.ipv6_address:
         requests.append(links.new_address(index, endpoint.ipv6_address, endpoint.ipv6_prefix_length))
+    requests += [links.new_address(index, address, 64 if ":" in address else 16) for address in join.link_local]
     requests.append(links.set_up(index))
     # A next hop may need a route on the link.
     for route in sorted(endpoint.routes, key=lambda route: bool(route.next_hop)):

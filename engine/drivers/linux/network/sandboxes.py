@@ -327,7 +327,7 @@ class LinuxSandboxes:
             raise _attachment_failed(join, error) from error
         if not self._kernel.options.filters_ipv6:
             _deafen(join)
-        if join.endpoint.ipv6_address:
+        if join.has_ipv6:
             _allow_ipv6(netns_fd, namespaces.UNUSED_INTERFACE if ready is not None else join.interface)
         named = [] if ready is None else [identity(join, veth.inside)]
         netlink.transact(inside, [*named, *configuration(join, veth.inside)])
@@ -431,7 +431,7 @@ class LinuxSandboxes:
 
 
 def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
-    if join.endpoint.ipv6_address:
+    if join.has_ipv6:
         _allow_ipv6(netns_fd, join.interface)
     netlink.transact(inside, [identity(join, index), *configuration(join, index)])
     _write_sysctls(netns_fd, join)

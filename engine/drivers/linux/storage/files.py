@@ -82,7 +82,9 @@ class LinuxFiles:
                 "upper": root.rootfs.upper,
                 "work": root.rootfs.work,
                 "mounts": [
-                    [mount.source, mount.destination, mount.rw, mount.subpath, mount.lowers] for mount in root.mounts
+                    [mount.source, mount.destination, mount.rw, mount.subpath, mount.lowers]
+                    for mount in root.mounts
+                    if not mount.optional or os.path.exists(mount.source)
                 ],
                 "readonly": root.readonly,
                 "working_directory": root.working_directory,
