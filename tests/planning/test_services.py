@@ -172,6 +172,21 @@ def test_a_failing_update_does_what_its_policy_says(model: ModelSwarm, policy: d
     assert (model.web.update.state.value, model.images()) == (state, ["v1"] * left)
 
 
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+def test_a_task_that_fails_right_after_its_start_is_rolled_back_at_once(model: ModelSwarm, order: str) -> None:
+    """SWM-12."""
+    model.deploy(replicas=1)
+    (old,) = model.live()
+    model.deploy(0.1, replicas=1, image="v2", UpdateConfig={"FailureAction": "rollback", "Order": order})
+    (new,) = (task for task in model.live() if task.id != old.id)
+    model.execute(ReportTask(task_id=new.id, at=model.now, node_id=new.node_id, seen=Observation(phase=Phase.FAILED)))
+    model.wait(0.1)
+    assert model.images() == ["v1"]
+    assert (model.live() == [old]) == bool(model.web.update.completed_at) == (order == "start-first")
+    model.wait()
+    assert model.web.update.state.value == "rollback_completed"
+
+
 def test_a_new_constraint_moves_only_the_tasks_that_break_it(model: ModelSwarm) -> None:
     model.deploy(replicas=3)
     model.deploy(replicas=3, Placement={"Constraints": ["node.labels.zone==b"]})

@@ -5,6 +5,7 @@ Each task inherits the attempts of its slot, so neither a new leader nor the rea
 
 from __future__ import annotations
 
+from engine.aggregates.service import UpdateState
 from engine.aggregates.task import Phase, TaskOrigin, TaskState
 from engine.aggregates.values.cluster import SECOND_NS
 from engine.planning.services.draft import Draft
@@ -42,6 +43,12 @@ def _restart(draft: Draft, task: TaskState) -> None:
         refusal = f"it has ended, and the restart attempts ({policy.max_attempts}) are used up"
     draft.want(task, Phase.SHUTDOWN, refusal or "it has ended", gives_up=bool(refusal) and draft.is_current(task))
     if refusal or not draft.may_fill(task.slot) or any(map(draft.is_current, draft.wanted(task.slot))):
+        return
+    update = draft.service.update
+    if update is not None and update.state is UpdateState.ROLLBACK_STARTED and not draft.is_current(task):
+        # The spec that has failed is gone, so nothing calls for a delay. The rollback waits for this task.
+        reason = f"the service was rolled back (version {draft.service.version})"
+        draft.create(task.slot, Phase.READY, TaskOrigin(reason=reason, replaces=task.id, by_update=True))
         return
     failures = [each for each in past.failures if each[1] > now - FAILURES_NS]
     if failed:

@@ -10,12 +10,21 @@ from msgspec.structs import replace
 
 from engine.aggregates.service import ReportUpdate, RollBackService, ServiceState, UpdateProgress, UpdateState
 from engine.aggregates.task import Phase, TaskOrigin, TaskState
+from engine.aggregates.values.cluster import SECOND_NS
 from engine.aggregates.values.service import DEFAULT_UPDATE, MONITOR_NS, UpdatePolicy
 from engine.planning.services.draft import Draft
+
+PROBATION_NS = SECOND_NS
+"""With `start-first` the old task stays until the new one has run this long, or for the policy's monitor period if that
+is shorter. A process that fails at once has been running too."""
 
 
 def _policy(service: ServiceState) -> UpdatePolicy:
     return (service.spec.rollback_config if _rolls_back(service) else service.spec.update_config) or DEFAULT_UPDATE
+
+
+def _probation_ns(policy: UpdatePolicy) -> int:
+    return min(PROBATION_NS, policy.monitor or MONITOR_NS) if policy.order == "start-first" else 0
 
 
 def _rolls_back(service: ServiceState) -> bool:
@@ -94,7 +103,7 @@ def advance_update(draft: Draft) -> None:
     failed = frozenset(progress.failed)
     waiting = [slot for slot in _outdated(draft) if slot not in failed]
     new = [task for task in draft.tasks if _is_new(draft, task) and task.origin.by_update]
-    pause_ns = policy.delay if waiting else policy.monitor or MONITOR_NS
+    pause_ns = max(policy.delay, _probation_ns(policy)) if waiting else policy.monitor or MONITOR_NS
     busy = sum(not (task.running_at and draft.has_waited(task.running_at, pause_ns)) for task in new)
     if not waiting and not busy:
         back = _rolls_back(draft.service)
@@ -118,9 +127,14 @@ def _replace(draft: Draft, slot: str, *, starts_first: bool) -> None:
 
 def _hand_over(draft: Draft) -> None:
     """Once a task of the current spec runs, shut down the others of its slot."""
+    probation_ns = _probation_ns(_policy(draft.service))
     for slot in draft.limited(slot for slot, tasks in draft.slots.items() if len(tasks) > 1):
         wanted = draft.wanted(slot)
         heir = next((task for task in wanted if task.is_running and draft.is_current(task)), None)
         for task in wanted:
-            if heir is not None and task is not heir:
+            if (
+                heir is not None
+                and task is not heir
+                and (not probation_ns or draft.has_waited(heir.running_at, probation_ns))
+            ):
                 draft.want(task, Phase.SHUTDOWN, f"task {heir.id} has taken over its slot")
