@@ -50,6 +50,7 @@ class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
     subnet_size: int
     data_path_port: int
     manager: NodeID
+    tunnel_version: int = 4
 
 
 class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
@@ -117,6 +118,7 @@ class ClusterCreated(Event, frozen=True, kw_only=True):
     pools: tuple[str, ...] = DEFAULT_POOLS
     subnet_size: int = DEFAULT_SUBNET_SIZE
     data_path_port: int = DEFAULT_DATA_PATH_PORT
+    tunnel_version: int = 4
 
 
 class ClusterUpdated(Event, frozen=True, kw_only=True):
@@ -220,6 +222,8 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     pools: tuple[str, ...] = ()
     subnet_size: int = 0
     data_path_port: int = 0
+    tunnel_version: int = 4
+    """Of IP between the nodes: that of the first node's data path address. A VXLAN device has only one."""
     managers: frozenset[NodeID] = frozenset()
     history: str = ""
     term: int = 0
@@ -252,6 +256,7 @@ def evolve(state: ClusterState, event: ClusterEvent) -> ClusterState:
                 pools=event.pools,
                 subnet_size=event.subnet_size,
                 data_path_port=event.data_path_port,
+                tunnel_version=event.tunnel_version,
             )
         case ClusterUpdated():
             return replace(state, updated_at=event.at, version=state.version + 1, spec=event.spec)
@@ -340,6 +345,7 @@ def _create(command: CreateCluster) -> tuple[Event, ...]:
         pools=command.pools,
         subnet_size=command.subnet_size,
         data_path_port=command.data_path_port,
+        tunnel_version=command.tunnel_version,
     )
     return (created, ClusterManagerAdded(node_id=command.manager))
 

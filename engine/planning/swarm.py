@@ -185,6 +185,10 @@ def node_addresses(
     )
 
 
+def own_data_address(addresses: NodeAddresses) -> str:
+    return addresses.data_path or split_address(addresses.advertise, PORT)[0]
+
+
 def split_address(text: str, port: int) -> tuple[str, int]:
     """Parse `host`, `host:port`, `tcp://host:port` or `[::1]:port`. port: the default. Raises Rejected INVALID."""
     text = text.removeprefix("tcp://")

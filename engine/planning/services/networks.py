@@ -137,10 +137,7 @@ def data_version(node: NodeState) -> int:
 
 
 def tunnel_version(views: ClusterViews) -> int:
-    """Return the version of IP between the nodes. A VXLAN device has only one. It is that of the oldest node, so that
-    no new node can change it."""
-    oldest = min(filter(data_address, views.nodes), key=lambda node: (node.created_at, node.id), default=None)
-    return 4 if oldest is None else data_version(oldest)
+    return views.cluster.tunnel_version if views.cluster else 4
 
 
 def tunnel_key(node: NodeState) -> bytes:

@@ -14,7 +14,7 @@ from engine.aggregates.values.cluster import CsiNode, NodeDescription
 from engine.aggregates.values.data_path import ADDRESSES_MAX
 from engine.drivers.ports.plugins import VOLUME
 from engine.errors import PortError
-from engine.planning.swarm import PORT, split_address
+from engine.planning.swarm import own_data_address
 from engine.reactors.base import ReactorContext
 from engine.reactors.services.waiting import log_grows
 
@@ -35,7 +35,7 @@ class SelfDescription:
         self._warnings: dict[str, str] = {}
         self._csi: tuple[CsiNode, ...] = ()
         self._of_engine = of_engine
-        self._address = addresses.data_path or split_address(addresses.advertise, PORT)[0]
+        self._address = own_data_address(addresses)
         self._tunnel_key = b""
         self._others: tuple[str, ...] = ()
 

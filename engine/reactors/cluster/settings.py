@@ -17,7 +17,7 @@ from engine.aggregates.values.sealed import EncryptedValue
 from engine.eventlog.cluster_keys import KEY_BYTES, readable
 from engine.peers import certificates
 from engine.planning.services.networks import INGRESS, create_swarm_network
-from engine.planning.swarm import InitSwarm, Rotations, SigningRoot, address_pools, data_path_port
+from engine.planning.swarm import InitSwarm, Rotations, SigningRoot, address_pools, data_path_port, own_data_address
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -48,6 +48,7 @@ class Settings:
             subnet_size=subnet_size,
             data_path_port=data_path_port(request.data_path_port),
             manager=manager.node_id,
+            tunnel_version=6 if ":" in own_data_address(manager.addresses) else 4,
         )
         admit = AdmitNode(
             node_id=manager.node_id,

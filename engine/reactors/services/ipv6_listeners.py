@@ -33,6 +33,7 @@ class Ipv6Listeners:
     def __init__(self, context: ReactorContext, works: KeyedTasks, look_again: Callable[[TaskID], None]) -> None:
         self._context = context
         self._works = works
+        self._warned = ""
         self._look_again = look_again
 
     async def of(self, task: TaskState, container: ContainerState, assigned: Assigned) -> tuple[str, ...]:
@@ -53,13 +54,18 @@ class Ipv6Listeners:
         }
         try:
             netns_fd = await context.ports.sandboxes.enter(container.container_id, container.pid)
-            try:
-                return tuple(sorted(await context.ports.swarm().overlays.admit_ipv6(netns_fd, endpoint, ports)))
-            finally:
-                os.close(netns_fd)
-        except PortError as error:
-            logger.debug("IPv6 for %s, which may have ended: %s", container.name, error.message)
+        except PortError:  # It has just ended.
             return ()
+        try:
+            admitted = await context.ports.swarm().overlays.admit_ipv6(netns_fd, endpoint, ports)
+        except PortError as error:
+            if error.message != self._warned:
+                logger.warning("%s cannot see the addresses of IPv6 clients: %s", container.name, error.message)
+            self._warned = error.message
+            return ()
+        finally:
+            os.close(netns_fd)
+        return tuple(sorted(admitted.union(task.seen.ipv6_ports)))
 
     async def _pause(self, task_id: TaskID, age_s: float) -> None:
         await trio.sleep(min(max(age_s * PAUSE_OF_AGE, PAUSE_S_MIN), PAUSE_S_MAX))
