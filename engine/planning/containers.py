@@ -70,6 +70,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     config: ContainerConfig
     host: HostConfig
     networking: NetworkingConfig = NetworkingConfig()
+    task_files: frozenset[str] = frozenset()
+    """The sources of those mounts that are a task's secrets and configs."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +126,7 @@ class NewContainers:
             env=None,
             host=host,
             networks=self._attachments(host, request.networking),
-            mounts=mounts,
+            mounts=tuple(replace(each, is_task_file=each.source in request.task_files) for each in mounts),
             selinux=self._labels(host, container_id),
             links=self._links(host),
             platform=image.platform.os if image.platform is not None else "linux",

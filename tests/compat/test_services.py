@@ -190,6 +190,11 @@ def test_options_templates_secrets_and_configs_reach_the_container(node: Engine)
         "v1",
     )
     node.wait_for(lambda: ask(node.name, "127.0.0.1", task["Status"]["PortStatus"]["Ports"][0]["PublishedPort"]))
+    assert "/run/secrets" not in node.out("inspect", container(task))
+    assert "hush" not in node.out("cp", f"{container(task)}:/run", "-") + node.out(
+        "cp", f"{container(task)}:/etc/ini", "-"
+    )
+    assert "ini" not in node.out("run", "--rm", "--volumes-from", container(task), "busybox", "ls", "/etc").split()
     assert "in use by the following service: all" in node.cli("secret", "rm", "key", check=False).stderr
 
 

@@ -315,7 +315,7 @@ def _volumes_from(spec: str, mounts_of: FindMounts) -> Iterable[MountPoint]:
     if mode and (not _valid_mode(mode) or {"propagation", "copy"} & {_MODES[option] for option in mode.split(",")}):
         raise Rejected(Reason.INVALID, f"invalid mode: {mode}")
     for point in mounts_of(name):
-        if point.type == "tmpfs":
+        if point.type == "tmpfs" or point.is_task_file:
             continue
         yield replace(point, rw=point.rw and "ro" not in mode.split(","), copy_up=False, anonymous=False)
 

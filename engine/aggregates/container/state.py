@@ -140,6 +140,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The checkpoint from which the last start began, or ""."""
 
     @property
+    def listed_mounts(self) -> tuple[MountPoint, ...]:
+        return tuple(point for point in self.mounts if not point.is_task_file)
+
+    @property
     def stays_stopped(self) -> bool:
         """Whether a user has asked for the end of this run, by a stop or by a checkpoint."""
         pending = self.checkpointing

@@ -44,3 +44,5 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     volume_options: Mapping[str, str] | None = None
     from_spec: bool = False
     """Requested by HostConfig.Mounts (`--mount`), not by `-v`: a missing bind source is an error."""
+    is_task_file: bool = False
+    """A secret or config. As in moby, it is not listed, copied out, or passed on by `--volumes-from`."""

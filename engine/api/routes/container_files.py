@@ -135,7 +135,7 @@ async def files_root(context: ApiContext, state: ContainerState, *, with_mounts:
             subpath=point.subpath,
             lowers=context.ports.rootfs.lowers(point.layers),
         )
-        for point in state.mounts
+        for point in state.listed_mounts
         if point.type != "tmpfs" and with_mounts
     )
     return FilesRoot(
@@ -143,6 +143,7 @@ async def files_root(context: ApiContext, state: ContainerState, *, with_mounts:
         pid=state.pid if with_mounts else 0,
         rootfs=rootfs,
         mounts=mounts,
+        withheld=tuple(point.destination for point in state.mounts if point.is_task_file),
         running=state.pid,
         readonly=state.host.readonly_rootfs,
         working_directory="" if state.has_been_started else state.config.working_dir,

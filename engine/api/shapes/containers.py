@@ -99,7 +99,7 @@ def summary(
         "Status": status_text(state, now_ns),
         "HostConfig": {"NetworkMode": state.host.network_mode},
         "NetworkSettings": {"Networks": endpoint_settings(state, networks, api_version)},
-        "Mounts": [mount_row(point) for point in state.mounts if point.type != "tmpfs"],
+        "Mounts": [mount_row(point) for point in state.listed_mounts if point.type != "tmpfs"],
     }
     if state.host.annotations and api_version >= (1, 46):
         row["HostConfig"]["Annotations"] = dict(state.host.annotations)
@@ -284,7 +284,7 @@ def inspection(
         "ExecIDs": ids or None,
         "HostConfig": _host_config(state, default_runtime, links, api_version),
         "GraphDriver": {"Data": dict(graph) or None, "Name": storage_driver},
-        "Mounts": [mount_row(point) for point in state.mounts if point.type != "tmpfs" or point.from_spec],
+        "Mounts": [mount_row(point) for point in state.listed_mounts if point.type != "tmpfs" or point.from_spec],
         "Config": _config(state, env, api_version),
         "NetworkSettings": _network_settings(state, networks, api_version),
     }
@@ -323,7 +323,8 @@ def _host_config(
         for binding in bindings or ():
             binding["HostIp"] = binding["HostIp"].strip("[]")  # Old clients send brackets, new ones cannot read them.
     document |= WINDOWS_ONLY
-    document["Mounts"] = [sparse(mount) for mount in state.host.mounts or ()] or None
+    unlisted = {point.source for point in state.mounts if point.is_task_file}
+    document["Mounts"] = [sparse(mount) for mount in state.host.mounts or () if mount.source not in unlisted] or None
     for absent in ("Annotations", "Init", "Mounts", "StorageOpt", "Sysctls", "Tmpfs"):
         if document[absent] is None:
             del document[absent]

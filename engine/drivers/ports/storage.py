@@ -216,6 +216,8 @@ class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):
     working_directory: str = ""
     running: int = 0
     remapped: bool = True
+    withheld: tuple[str, ...] = ()
+    """Files in the container that are empty in archives, by whichever path they are reached."""
 
 
 class LoadedLayer(msgspec.Struct, frozen=True, kw_only=True):

@@ -153,7 +153,12 @@ def container_request(
         port_bindings=bindings,
         network_mode=next(iter(endpoints), ""),
     )
-    return Request(config=config, host=host, networking=NetworkingConfig(endpoints_config=endpoints))
+    return Request(
+        config=config,
+        host=host,
+        networking=NetworkingConfig(endpoints_config=endpoints),
+        task_files=frozenset(files.values()),
+    )
 
 
 def with_volumes(request: Request, mounted: Sequence[tuple[str, bool]]) -> Request:

@@ -89,6 +89,7 @@ class LinuxFiles:
                 "readonly": root.readonly,
                 "working_directory": root.working_directory,
                 "running": root.running,
+                "withheld": root.withheld,
                 "place": place,
                 "id_map": id_map_fields(self._id_map if root.remapped else None),
             }

@@ -83,11 +83,19 @@ def left_out() -> Iterator[None]:
 class TreeWriter:
     """Writes entries to a file descriptor (a pipe or a file), in the order of the calls. `finish` ends the archive."""
 
-    def __init__(self, fd: int, *, hidden: Collection[bytes] = (), latest_s: int | None = None) -> None:
-        """hidden: directories whose contents are omitted. latest_s: replaces later times."""
+    def __init__(
+        self,
+        fd: int,
+        *,
+        hidden: Collection[bytes] = (),
+        emptied: Collection[os.stat_result] = (),
+        latest_s: int | None = None,
+    ) -> None:
+        """hidden, emptied: directories and files whose contents are omitted. latest_s: replaces later times."""
         self._latest_s = latest_s
         self._fd = fd
         self._hidden = frozenset(hidden)
+        self._emptied = frozenset(map(inode_of, emptied))
         self._waiting = bytearray()
         self._links = Table()
         self.content_bytes = 0
@@ -117,6 +125,8 @@ class TreeWriter:
             name = name.rstrip(b"/") + b"/"
         first = self._links.get(inode_of(found)) if found.st_nlink > 1 and kind != b"5" else None
         size = found.st_size if kind == b"0" and first is None else 0
+        if self._emptied and inode_of(found) in self._emptied:
+            size = 0
         fd = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC) if size else -1
         try:
             self._put(

@@ -69,7 +69,8 @@ def archive(fields: FilesFields) -> None:
     path = _absolute(fields["path"])
     _lstat(path, fields)
     report(ready=True)
-    writer = TreeWriter(1, hidden=made_up - {os.fsencode(path.rstrip("/"))})
+    withheld = [os.stat(each) for each in fields["withheld"] if os.path.exists(each)]
+    writer = TreeWriter(1, hidden=made_up - {os.fsencode(path.rstrip("/"))}, emptied=withheld)
     name = _base(path)
     # "/" has no last part: its entries start with a slash, as after moby's rebasing.
     writer.tree(os.fsencode(path), os.fsencode(name))

@@ -33,6 +33,7 @@ class FilesFields(TypedDict):
     readonly: bool
     working_directory: str
     running: int
+    withheld: list[str]
     place: str
     id_map: IdMaps | None
     path: str
