@@ -215,6 +215,32 @@ async def test_ipv6_in_the_mesh_opens_no_other_way() -> None:
         assert Path(f"/proc/sys/net/ipv6/conf/{bridge_name(gateway)}/disable_ipv6").read_text() == "1\n"
 
 
+async def test_a_late_reply_of_the_relay_does_not_keep_a_flow_from_being_routed() -> None:
+    async with open_world() as world:
+        gateway, overlays = await world.network(18), world.networking.overlays()
+        task = await world.container(gateway, 2)
+        ports = (MeshPort(protocol="udp", port=5353, local=((task.joins[0].endpoint, 53),)),)
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        server, client = [
+            trio.socket.from_stdlib_socket(
+                await world.inside(place, lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
+            )
+            for place in (task.netns_fd, world.outside_fd)
+        ]
+        with server, client, trio.fail_after(30):
+            await server.bind(("::", 53))
+            await overlays.apply(DataPath(mesh=replace(mesh, ipv6_ports=())))
+            await overlays.admit_ipv6(task.netns_fd, task.joins[0].endpoint, {"53/udp"})
+            await client.sendto(b"?", (HOST_ADDRESS6, 5353))
+            _, relay = await server.recvfrom(9)
+            await overlays.apply(DataPath(mesh=replace(mesh, ipv6_ports=ports)))
+            await server.sendto(b"late", relay)
+            assert await client.recv(9) == b"late"
+            await client.sendto(b"?", (HOST_ADDRESS6, 5353))
+            assert (await server.recvfrom(9))[1][0] == OUTSIDE_ADDRESS6
+        await overlays.apply(DataPath())
+
+
 async def test_a_host_keeps_the_route_that_its_router_has_advertised() -> None:
     def advertise() -> None:
         subprocess.run("ip address replace fe80::9/64 dev uplink nodad".split(), check=True)

@@ -233,6 +233,12 @@ def ipv6_mesh_rules(path: DataPath, held: Collection[str]) -> str:
     body = _entrance(
         path, IPV6, mesh.ipv6_ports, shut=shut, clients="ip6 saddr != @hidden ip6 daddr != { ::1, fe80::/10 }"
     )
+    if udp := [port.port for port in mesh.ipv6_ports if port.protocol == "udp" and port.place in held]:
+        # A late reply of the relay would begin a flow of its own, which would keep its client away from these rules.
+        body += f"""
+        chain late {{ type filter hook output priority -300;
+            oifname != "lo" ip6 daddr != @hidden udp sport {_listed(udp)} notrack
+        }}"""
     if not mesh.bridge_has_ipv6:
         body += f"""
         chain only_replies {{ type filter hook prerouting priority -140;
