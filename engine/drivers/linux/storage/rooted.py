@@ -2,7 +2,8 @@
 
 Links and `..` never leave the tree. A path that does not exist yet is resolved as far as it exists. The result has no
 links, and is then opened with openat2(RESOLVE_IN_ROOT | RESOLVE_NO_SYMLINKS). No other process may write to the tree
-meanwhile. Standard library only, because workers import it.
+meanwhile. Only directories and regular files are opened: a tree may have the node of the host's disk, and no device
+cgroup restricts a worker. Standard library only, because workers import it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,10 @@ from engine.drivers.linux.storage.spilling import sorted_names
 LINKS_MAX = 255
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
 _NO_LINKS = RESOLVE_IN_ROOT | RESOLVE_NO_SYMLINKS
+
+
+class NotRegularError(OSError):
+    """The contents of a device, a FIFO, a link or a directory were asked for."""
 
 
 class Root:
@@ -68,7 +73,10 @@ class Root:
         return found is not None and stat.S_ISDIR(found.st_mode)
 
     def open(self, resolved: bytes, flags: int) -> int:
-        """Open a resolved path. The caller closes the fd. Raises OSError."""
+        """Open a resolved path. The caller closes the fd. Raises OSError, and NotRegularError unless the flags have
+        O_PATH or O_DIRECTORY."""
+        if not flags & _PATH_DIR and (found := self.stat(resolved)) and not stat.S_ISREG(found.st_mode):
+            raise NotRegularError(errno.EINVAL, "not a regular file", b"/" + resolved)
         return openat2(self.fd, resolved or b".", flags, resolve=_NO_LINKS)
 
     def directory(self, resolved: bytes) -> int:
@@ -119,8 +127,11 @@ def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]
 
 
 def split(path: bytes) -> tuple[bytes, bytes]:
-    """Return (directory, last part) of a resolved path."""
+    """Return (directory, last part) of a resolved path. The last part is safe to use with the directory's fd: `..`,
+    which would leave the tree at its root, raises OSError."""
     parent, _, base = path.rpartition(b"/")
+    if base == b"..":
+        raise OSError(errno.EINVAL, "invalid path", path)
     return parent, base
 
 

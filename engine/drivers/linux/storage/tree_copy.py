@@ -105,7 +105,7 @@ class Copier:
         there, whole = self._target.stat(place), stat.S_ISDIR(found.st_mode)
         into = there is not None and stat.S_ISDIR(there.st_mode)
         if (whole and not contents and there is not None) or (not whole and into):
-            place = joined(place, os.path.basename(path.rstrip(b"/")) or os.path.basename(found_at))
+            place = self._target.resolve(joined(place, _name_of_copy(path, found_at, whole=whole)), last=False)
         parent, base = split(place)
         # What the contents of a directory are copied into has no source: it is made as root's, or for --chown.
         self.make_directories(place if whole and contents and there is None else parent)
@@ -258,6 +258,14 @@ class _Directory:
         os.close(self.source)
         if self.target >= 0:
             os.close(self.target)
+
+
+def _name_of_copy(path: bytes, resolved: bytes, *, whole: bool) -> bytes:
+    """Return the name of a source in the directory that it is copied into. The root and `directory/.` have none."""
+    name = os.path.basename(path.rstrip(b"/"))
+    if whole and name == b".":
+        return b""
+    return split(resolved)[1] if name in (b"", b".", b"..") else name
 
 
 def _at(directory: int, name: bytes) -> str:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.rooted import Root, split, walk
+from engine.drivers.linux.storage.rooted import NotRegularError, Root, split, walk
 from engine.drivers.linux.storage.selecting import matches, new_mode, selection
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter, left_out
@@ -101,20 +101,11 @@ def archive_tree(fields: dict[str, Any]) -> None:
         writer.finish()
 
 
-def _open_regular(root: Root, path: bytes) -> int | None:
-    """Return None for other files, without opening them: an image may contain the node of a device of the host."""
-    place = root.resolve(path)
-    found = root.stat(place)
-    return root.open(place, os.O_RDONLY) if found is None or stat.S_ISREG(found.st_mode) else None
-
-
 def _read(root: Root, path: str, offset: int, length: int) -> dict[str, Any]:
     try:
-        fd = _open_regular(root, os.fsencode(path))
+        fd = root.open(root.resolve(os.fsencode(path)), os.O_RDONLY)
     except OSError as error:
         return {"data": "", "error": (error.strerror or "").lower()}
-    if fd is None:
-        return {"data": "", "error": "not a regular file"}
     with open(fd, "rb") as file:
         found = os.fstat(fd)
         if not length and found.st_size - offset > _READ_BYTES_MAX:
@@ -336,11 +327,11 @@ def _row(named: NamedOwner, path: str, target: Root, sources: list[Root]) -> lis
     """Return the fields of a name's line; an empty list if the name does not exist."""
     root = target if named["input"] < 0 else sources[named["input"]]
     try:
-        fd = _open_regular(root, path.encode())
+        fd = root.open(root.resolve(path.encode()), os.O_RDONLY)
     except (FileNotFoundError, NotADirectoryError):
         return []
-    if fd is None:
-        raise TaskError("invalid", f"/{path} is not a regular file")
+    except NotRegularError as error:
+        raise TaskError("invalid", f"/{path} is not a regular file") from error
     with open(fd, "rb") as file:
         text = file.read(_USER_FILE_BYTES_MAX + 1)
     if len(text) > _USER_FILE_BYTES_MAX:
