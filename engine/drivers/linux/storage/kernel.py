@@ -54,6 +54,8 @@ _FSCONFIG_CMD_CREATE = 6
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
+NO_DIRECTORY = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+"""The errors of opening a directory with RESOLVE_NO_SYMLINKS where there is nothing, a file or a link."""
 _OPENAT2_TRIES = 64
 
 _libc = ctypes.CDLL(None, use_errno=True)

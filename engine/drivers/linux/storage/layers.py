@@ -24,13 +24,13 @@ import trio
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.copying import copy_xattrs
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 from engine.drivers.linux.storage.speculative_unpack import GUESSES_MAX, EarlyLayers
 from engine.drivers.linux.storage.trees import IMPLIED, LAYER_ROOT_MODE, Tree, Trees
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.linux.storage.xattrs import is_private
 from engine.drivers.ports.storage import Layer, Progress, StorageInventory
 from engine.errors import Fault, PortError
 
@@ -266,13 +266,17 @@ def _install(places: Places, directory: str, meta: LayerMeta) -> None:
 def _inherit(diff: str, path: bytes, lowers: tuple[str, ...]) -> None:
     """Take owner, mode, times and xattrs from the same directory in the topmost lower layer that has it."""
     for lower in lowers:
-        with contextlib.suppress(OSError), _directory_in(lower, path) as source, _directory_in(diff, path) as target:
+        with contextlib.ExitStack() as stack:
+            try:
+                source, target = (stack.enter_context(_directory_in(root, path)) for root in (lower, diff))
+            except OSError as error:
+                if error.errno not in kernel.NO_DIRECTORY:
+                    raise
+                continue
             found = os.stat(source)
             os.chown(target, found.st_uid, found.st_gid)
             os.chmod(target, stat.S_IMODE(found.st_mode))
-            for name in os.listxattr(source):
-                if not is_private(name):
-                    os.setxattr(target, name, os.getxattr(source, name))
+            copy_xattrs(source, target, follow=True)
             os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
             return
 

@@ -36,7 +36,7 @@ def _remove(root: Root, path: bytes) -> bool:
     try:
         before = os.fstat(fd)
         if stat.S_ISDIR(found.st_mode):
-            if is_opaque(f"/proc/self/fd/{fd}/{os.fsdecode(name)}".encode()):
+            if is_opaque(b"/proc/self/fd/%d/%s" % (fd, name)):
                 return False  # it hides the directory below, so it is a change
             os.rmdir(name, dir_fd=fd)
         else:

@@ -90,5 +90,6 @@ def _head(path: str, found: os.stat_result) -> bytes:
     listed = os.listxattr(path, follow_symlinks=False)
     names = sorted(name for name in listed if not name.startswith("trusted.") and not is_private(name))
     return head + b"".join(
-        name.encode() + b"=" + os.getxattr(path, name, follow_symlinks=False).hex().encode() + b"\0" for name in names
+        os.fsencode(name) + b"=" + os.getxattr(path, name, follow_symlinks=False).hex().encode() + b"\0"
+        for name in names
     )

@@ -190,6 +190,8 @@ class Unpacker:
         target_parent, _, target = _clean(entry.link).rpartition(b"/")
         if not target:
             raise UnpackError(f"invalid hardlink {_text(entry.name)!r} -> {_text(entry.link)!r}")
+        if len(self._dirs) >= _DIR_CACHE_MAX - 1:  # or opening one of the two directories would close the other
+            self._forget_dirs(keep=directory)
         source = self._parent(target_parent, make=False)
         try:
             found = os.stat(base, dir_fd=directory, follow_symlinks=False)

@@ -10,6 +10,8 @@ import stat
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from engine.drivers.linux.storage.kernel import NO_DIRECTORY
+from engine.drivers.linux.storage.rooted import Root, joined
 from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree_comparison import changed_size
 
@@ -35,15 +37,24 @@ def _measured(tree: str | DiffFields) -> int:
 def tree_size(path: str) -> int:
     """Return the bytes of files in a tree; hard links count once. Files that vanish meanwhile do not count, and a
     missing tree has size 0."""
+    try:
+        root = Root(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+    with contextlib.closing(root):
+        return _size_of(root)
+
+
+def _size_of(root: Root) -> int:
     total, seen, level = 0, Table(), Table()
-    level[os.fsencode(path)] = b""
+    level[b"."] = b""
     is_deeper = True
     while is_deeper:
         directories, level, is_deeper = level, Table(), False
         for directory, _ in directories.items():
-            for child, found in _children(directory):
+            for child, found in _children(root, directory):
                 if stat.S_ISDIR(found.st_mode):
-                    level[child], is_deeper = b"", True
+                    level[joined(directory, os.fsencode(child))], is_deeper = b"", True
                 elif found.st_nlink == 1 or seen.get(inode_of(found)) is None:
                     if found.st_nlink > 1:
                         seen[inode_of(found)] = b""
@@ -51,8 +62,18 @@ def tree_size(path: str) -> int:
     return total
 
 
-def _children(directory: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
-    with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(directory) as children:
-        for child in children:
-            with contextlib.suppress(FileNotFoundError):
-                yield child.path, child.stat(follow_symlinks=False)
+def _children(root: Root, directory: bytes) -> Iterator[tuple[str, os.stat_result]]:
+    """A running container or step may have replaced the directory by a link to the host, which is not followed."""
+    try:
+        fd = root.directory(directory)
+    except OSError as error:
+        if error.errno not in NO_DIRECTORY:
+            raise
+        return
+    try:
+        with os.scandir(fd) as children:
+            for child in children:
+                with contextlib.suppress(FileNotFoundError):
+                    yield child.name, child.stat(follow_symlinks=False)
+    finally:
+        os.close(fd)
