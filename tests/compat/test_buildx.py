@@ -134,7 +134,7 @@ RUN mkdir /d && echo 2 > /d/f
 FROM busybox
 RUN --mount=type=bind,target=/context,rw --mount=type=bind,from=other,source=/d,target=/other \
     cat /context/f /other/f > /seen && echo 3 > /context/f && ! echo 4 > /other/f
-RUN --mount=type=bind,target=/context cat /context/f >> /seen
+RUN --mount=type=bind,target=/context --mount=from=scratch,target=/empty cat /context/f >> /seen; ls -A /empty >> /seen
 """})  # fmt: skip
     build(engine, tmp_path, "-t", "mounts")
     assert engine.out("run", "--rm", "mounts", "cat", "/seen") == "12\n1"

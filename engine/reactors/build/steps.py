@@ -222,6 +222,9 @@ class Steps:
         if mount.readonly:
             if mount.output != NONE:
                 outputs[mount.output] = below
+            if not below:  # without layers, the runtime would look for the source on the host
+                below = (task.new_part(),)
+                await self._trees.write(below[0], {})
             return {**entry, "lowers": list(self._trees.directories(below))}
         written = task.new_part()
         rootfs = await self._trees.begin(written, below, bare=True)
