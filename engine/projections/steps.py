@@ -5,6 +5,8 @@ A result is dropped when its parts are discarded.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from engine.aggregates.build import BuildCancelled, BuildFailed, BuildFinished, BuildStepDone, Step
@@ -78,6 +80,15 @@ class Steps:
     def of_part(self, part: str) -> KeptStep | None:
         """Return the step that wrote a part, or None if its result was dropped."""
         return self._kept.get(self._by_part.get(part, ""))
+
+    def outdated(self, is_source: Callable[[str], bool]) -> tuple[str, ...]:
+        """Return the parts of results that lie on a part which is neither a result nor a source any more."""
+        return tuple(
+            part
+            for kept in self._kept.values()
+            if not all(self.of_part(below) or is_source(below) for tree in kept.step.outputs for below in tree)
+            for part in kept.step.parts
+        )
 
     def of_image(self, image_id: str) -> frozenset[str]:
         """Return the keys of the steps of the last build that made an image."""

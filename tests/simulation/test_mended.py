@@ -464,3 +464,22 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
         )
 
     play(tmp_path, story)
+
+
+def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again(tmp_path: Path) -> None:
+    words = json.dumps(Behaviour(after_s=10).words)
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {words}\n".encode(), "f": b"text"})
+
+    async def die_in_the_process(world: World) -> None:
+        await trio.sleep(5)
+        world.lives.die()
+
+    async def story(world: World) -> None:
+        await world.ask("POST", "/build?t=built", context, status=200)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(die_in_the_process, world)
+            with pytest.raises(Cut):
+                await world.ask("POST", "/build?t=built&nocache=1", context)
+        await world.at_rest()
+
+    play(tmp_path, story)

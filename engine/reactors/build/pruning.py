@@ -131,7 +131,7 @@ class BuildCache:
         checkpoint in between, determine the parts in use and discard the others, so that no build can start to use a
         part that is about to be removed."""
         there = await self._trees.parts()
-        outdated = self._outdated()
+        outdated = self._context.views.steps.outdated(lambda part: is_layer(part) or part in self._sources.used_at)
         if outdated:
             why = "the step below it was run again"
             discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=outdated)
@@ -142,14 +142,3 @@ class BuildCache:
         for part in there:
             if part not in wanted:
                 await self._trees.discard(part)
-
-    def _outdated(self) -> tuple[str, ...]:
-        """Return results that depend on a replaced one: no build can request their keys again."""
-        kept = [one.step for one in self._context.views.steps.all() if one.step.parts]
-        known = {part for step in kept for part in step.parts} | self._sources.used_at.keys()
-        return tuple(
-            part
-            for step in kept
-            if any(below not in known and not is_layer(below) for tree in step.outputs for below in tree)
-            for part in step.parts
-        )

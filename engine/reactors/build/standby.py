@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING
 import trio
 
 from engine.aggregates.build import ReportBuildFailed
+from engine.aggregates.build_cache import DiscardResults
 from engine.aggregates.catalog import BUILD
 from engine.bulkhead import run_forever
+from engine.drivers.ports.build_trees import is_layer
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.processes import StepProcesses
 from engine.reactors.build.step_networks import FindGuests
@@ -55,6 +57,11 @@ class Builder:
                 cancelled=True,
             )
             await self._context.report(NAME, "start-up", failed)
+        if outdated := self._context.views.steps.outdated(is_layer):
+            why = "the files below it were replaced, or were those of a build context"
+            discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=outdated)
+            # A full disk must not prevent the start. The next sweep records it then.
+            await log_failure(lambda: self._context.report(NAME, "start-up", discard), "outdated results stay listed")
         for part in await self._trees.recover():
             if self._context.views.steps.of_part(part) is None:
                 await self._trees.discard(part)
