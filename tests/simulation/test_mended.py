@@ -182,8 +182,8 @@ def test_a_container_leaves_a_network_only_when_its_start_is_over(tmp_path: Path
     play(tmp_path, story)
 
 
-def test_published_ports_lead_where_the_start_put_them_after_a_restart_of_the_engine(tmp_path: Path) -> None:
-    """NET-14, NET-22: ports do not move to a network that is connected later and sorts before the others."""
+def test_published_ports_lead_to_the_same_endpoint_after_a_restart_of_the_engine(tmp_path: Path) -> None:
+    """NET-14, NET-22: they have moved to a network that was connected later and sorts before the others."""
 
     async def story(world: World) -> None:
         for name in ("front", "back"):
@@ -196,6 +196,8 @@ def test_published_ports_lead_where_the_start_put_them_after_a_restart_of_the_en
         await world.ask("GET", "/containers/json", status=200)
         assert world.machine.published == published
         await world.ask("POST", "/networks/front/disconnect", {"Container": "web"}, status=200)
+        assert world.machine.published == published != {}
+        await world.ask("POST", "/networks/back/disconnect", {"Container": "web"}, status=200)
         assert world.machine.published == {}
         await world.at_rest()
 
