@@ -57,7 +57,7 @@ class _Build:
     def __init__(self, build_id: str, names: Sequence[str], at: int) -> None:
         self.build_id = build_id
         self.names = tuple(map(familiar, names))
-        self.at = at
+        self.at = self.last_step_at = at
         self.steps: list[tuple[Step, bool]] = []
         """With whether it came from the cache."""
         self.changed: list[ChangedFiles] = []
@@ -86,6 +86,7 @@ class _History:
                     builds[recorded.key].error = error
                 case BuildStepDone() as event:
                     builds[recorded.key].steps.append((event.step, event.found or bool(event.step.made_at)))
+                    builds[recorded.key].last_step_at = event.at
                     lost.pop(event.step.key, None)
                     key_of |= dict.fromkeys(event.step.parts, event.step.key)
                 case ResultsDiscarded() as event:
@@ -152,7 +153,8 @@ def _differences(before: Step, then: _Build, step: Step, build: _Build, earlier:
         networks = [next((one for one in each.inputs if one.startswith(_NETWORK)), "") for each in (before, step)]
         yield "its network has changed" if networks[0] != networks[1] else "it reads from other stages"
         return
-    since = [*earlier[earlier.index(then) + 1 :], build]
+    # Builds that ran beside that one, such as the other services of a Compose file, sent the files that it had.
+    since = [*(each for each in earlier[earlier.index(then) + 1 :] if each.at >= then.last_step_at), build]
     for index, (was, now) in enumerate(zip(before.inputs, step.inputs, strict=True)):
         if was == now:
             continue

@@ -268,6 +268,17 @@ def test_labels_are_sorted_so_that_the_image_stays_the_same(engine: Engine, tmp_
     assert "".join(json.loads(config.read_text())["config"]["Labels"]) == "abcdefghijkz"
 
 
+def test_replay_names_a_step_that_two_builds_have_shared(engine: Engine, tmp_path: Path) -> None:
+    """WIN-24."""
+    targets = {name: {"context": str(tmp_path), "args": {"WHO": name}, "tags": [name]} for name in ("one", "two")}
+    dockerfile = "FROM busybox\nCOPY f /\nRUN sleep 0.3\nARG WHO\nRUN true\n"
+    for content in ("a", "bb"):
+        write(tmp_path, {"Dockerfile": dockerfile, "f": content, "bake.json": json.dumps({"target": targets})})
+        engine.cli("buildx", "bake", "-f", str(tmp_path / "bake.json"), *targets)
+    for name in targets:
+        assert "depends on `[3/4] RUN sleep 0.3`" in engine.replay("why-rebuilt", name, "true").stdout
+
+
 def test_replay_names_a_prune_and_a_failure(engine: Engine, tmp_path: Path) -> None:
     """WIN-24, BLD-13: the prune also removes what `--link` has merged."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY --link . /\nRUN --mount=type=secret,id=HOME,required true"})

@@ -103,6 +103,8 @@ class _Run:
         """How many of the builds provide all that the task needs. The run is cancelled with the last of them."""
         self.outcome: Once[Step] = Once()
         self.has_ended = False
+        self.recorded_for = ""
+        """The build that has the step in the log as done. The others record it as found."""
         self.scope = trio.CancelScope()
         self.builds: list[tuple[Build, Digest]] = []
         self._written: list[Output] = []
@@ -368,6 +370,8 @@ class Solver:
                     raise
             else:
                 build.parts |= {part for tree in result.outputs for part in tree}
+                if run.recorded_for not in ("", build.build_id):
+                    build.found.append(replace(result, name=step.name))
                 return result
             finally:
                 run.builds.remove((build, vertex.digest))
@@ -422,7 +426,8 @@ class Solver:
             raise
         ended = self._context.clock.now_ns()
         done = replace(step, parts=tuple(parts.given), outputs=outputs, duration_ns=ended - begun)
-        report = ReportStepDone(build_id=run.owner(build), at=ended, step=done)
+        run.recorded_for = run.owner(build)
+        report = ReportStepDone(build_id=run.recorded_for, at=ended, step=done)
         with trio.CancelScope(shield=True):
             await self._report(report, parts.first, network, build)
         parts.end()
