@@ -41,7 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     try:
         config = options.load(given)
-        if not given.validate:
+        if given.validate:
+            _check_rules(config)
+        else:
             reexec_if_rootless(config)
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
@@ -68,11 +70,22 @@ def _maintain(command: str, arguments: list[str]) -> int:
         reexec_if_rootless(config := options.load(given))
         from engine.daemon import maintenance
 
+        if command == "dry-run":
+            _check_rules(config)
         maintenance.run(command, given, config)
     except (ConfigError, OSError) as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
     return 0
+
+
+def _check_rules(config: DaemonConfig) -> None:
+    """A start checks them when it has made its routes. Raises ConfigError."""
+    if config.authorization_rules:
+        from engine.api.authorization.gate import check_rules
+        from engine.api.outline import outline
+
+        check_rules(outline(), config.authorization_rules)
 
 
 def configure_logging(config: DaemonConfig) -> None:

@@ -75,7 +75,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _found(verb: str) -> Path:
     path, is_guess = find_log()
     if is_guess and verb != "completion":
-        _complain(f"reading {path}; DOCKER_HOST or --log chooses another engine's log", OK)
+        host = os.environ.get("DOCKER_HOST")
+        if host and verb == "backup":
+            sys.exit(_complain(f"no engine answers at {host}: name the log to copy with --log", UNREADABLE))
+        hint = f"no engine answers at {host}, and --log" if host else "DOCKER_HOST or --log"
+        _complain(f"reading {path}; {hint} chooses another engine's log", OK)
     return path
 
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from unittest.mock import MagicMock
+from engine.api.outline import outline
 
-from engine.api.front import create_app
-from engine.config.daemon import DaemonConfig
-
-app = create_app(MagicMock(config=DaemonConfig()))
+app = outline()

@@ -23,6 +23,7 @@ from engine.config.daemon import ConfigError
 from engine.eventlog.application import Application
 from engine.eventlog.salvage import salvage
 from engine.projections.containers import Containers
+from engine.projections.images import Images
 
 _LOG = ("events.db*", "archive", "views.db*", "views-events.db*")
 
@@ -33,8 +34,8 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         raise ConfigError(f"{backup} is not a folder that `replay backup` has made")
     (root / "tmp").mkdir(0o710, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=root / "tmp") as scratch:
-        staged, known = Path(shutil.copytree(backup, Path(scratch, "log"))), Containers()
-        if problem := salvage(staged, [known], "").problem:
+        staged, known, images = Path(shutil.copytree(backup, Path(scratch, "log"))), Containers(), Images()
+        if problem := salvage(staged, [known, images], "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
         newer = [
             path for kind in ("containers", "rootfs") for path in root.glob(f"{kind}/*") if not known.get(path.name)
@@ -65,6 +66,10 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
     if gone := sorted(each.name for each in known if each.run and not (root / "rootfs" / each.container_id).exists()):
         yield f"These containers have lost their files; remove them and create them again: {', '.join(gone)}"
+    blobs = {path.name for path in root.glob("content/sha256/*")}
+    lost = (each for each in images if each.image_id.partition(":")[2] not in blobs)
+    if gone := sorted(name for each in lost for name in each.references or (each.image_id,)):
+        yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(gone)}"
 
 
 async def _record_stop(folder: Path) -> None:

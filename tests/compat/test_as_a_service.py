@@ -136,13 +136,18 @@ def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Pa
 
 def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_path: Path) -> None:
     engine.cli("run", "--name", "early", "-e", "KEY=1", "busybox", "env")
+    blob = engine.data_root / "content" / engine.out("commit", "early", "gone").replace(":", "/")
     assert engine.replay("backup", str(tmp_path)).returncode == 0
+    engine.cli("rmi", "gone")
+    engine.wait_for(lambda: not blob.exists())
     engine.cli("run", "--name", "late", "busybox", "touch", "/precious")
     engine.stop()
     refused, done = (run(engine.command("restore", str(tmp_path), *more)) for more in ((), ("--force",)))
     engine.start()
     assert (refused.returncode, done.returncode) == (1, 0), done.stderr
     assert "does not know the containers" in refused.stderr
+    assert done.stdout.endswith("build them again: docker.io/library/gone:latest\n")
+    engine.cli("rmi", "gone")
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
     assert "KEY=1" in engine.out("start", "-a", "early")
     assert list(engine.data_root.glob("before-restore-*/rootfs/*/upper/precious"))

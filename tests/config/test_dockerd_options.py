@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from engine.__main__ import main
 from engine.config import options
 from engine.config.daemon import ConfigError, RuntimeConfig
 from engine.config.options import LEGACY_KEYS, OPTIONS
@@ -185,3 +186,12 @@ def test_a_runtime_is_found_by_name_and_gets_its_arguments(engine: Engine) -> No
 def test_a_swarm_advertises_the_configured_address(engine: Engine) -> None:
     engine.post("/swarm/init", {"ListenAddr": "127.0.0.9:2377"})
     assert engine.json("/info")["Swarm"]["NodeAddr"] == "127.0.0.9"
+
+
+@pytest.mark.parametrize("command", ["--validate", "dry-run"])
+def test_a_misspelled_rule_is_found_before_a_start(
+    command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "daemon.json").write_text('{"authorization-rules": [{"users": ["*"], "allow": ["a.b"]}]}')
+    assert main([command, "--config-file", str(file)]) == 1
+    assert "no action matches a.b" in capsys.readouterr().err

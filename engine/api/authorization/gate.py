@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import grp
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
 from quart import Response
@@ -23,10 +23,18 @@ from engine.api.http.peer import Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.operations.refusals import Refusals
 from engine.api.params import cause_of
-from engine.config.authorization import Client, denial, unmatched_patterns
+from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.ports.plugins import AUTHORIZATION
 from engine.errors import PortError
+
+
+def check_rules(app: EngineApp, rules: Iterable[Rule]) -> None:
+    """Raises ConfigError if a rule names no action of this API."""
+    routes = [(method, rule.rule) for rule in app.url_map.iter_rules() for method in rule.methods or ()]
+    actions = [action_of(method, route) for method, route in routes if method != "OPTIONS"]
+    if unmatched := unmatched_patterns(rules, actions):
+        raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(unmatched)}")
 
 
 class Gate:
@@ -40,10 +48,7 @@ class Gate:
 
     async def validate(self, app: EngineApp) -> None:
         """Raises ConfigError if a rule names no action of this API, or if a plugin does not answer."""
-        routes = [(method, rule.rule) for rule in app.url_map.iter_rules() for method in rule.methods or ()]
-        actions = [action_of(method, route) for method, route in routes if method != "OPTIONS"]
-        if unmatched := unmatched_patterns(self._rules or (), actions):
-            raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(unmatched)}")
+        check_rules(app, self._rules or ())
         for name in self._plugins:
             try:
                 await self._context.ports.plugins.find(name, AUTHORIZATION, patient=True)

@@ -1,0 +1,14 @@
+"""The API's routes without an engine behind them: for lists of routes, and to check a configuration before a start."""
+
+from __future__ import annotations
+
+from unittest.mock import MagicMock
+
+from engine.api.front import create_app
+from engine.api.http.app import EngineApp
+from engine.config.daemon import DaemonConfig
+
+
+def outline() -> EngineApp:
+    """Return an application that must not serve requests."""
+    return create_app(MagicMock(config=DaemonConfig()))
