@@ -16,6 +16,7 @@ from threading import Event
 import pytest
 
 from engine.drivers.linux.storage.kernel import exchange
+from engine.drivers.linux.storage.unpack import remove_tree
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
@@ -84,3 +85,43 @@ def test_an_archive_reads_no_device(engine: Engine, route: str) -> None:
             with contextlib.suppress(tarfile.ReadError), tarfile.open(fileobj=io.BytesIO(archive)) as entries:
                 for entry in (each for each in entries if each.name.startswith("d/") and each.isfile()):
                     assert set(entries.extractfile(entry).read()) == set(b"x")
+
+
+def test_a_copy_follows_no_link_of_proc(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_bytes(SECRET)
+    engine.cli("run", "-d", "--name", "hostile", "--pid=host", "--cap-drop=ALL", "busybox", "sleep", "999")
+    engine.cli("exec", "hostile", "ln", "-s", f"/proc/{os.getpid()}/root{tmp_path}", "/out")
+    assert SECRET not in engine.request("GET", "/containers/hostile/archive?path=/out/secret")[1]
+
+
+def test_the_stdin_of_a_container_is_not_the_hosts_null_device(engine: Engine) -> None:
+    script = "readlink /proc/self/fd/0; cat /dev/stdin; chmod 666 /proc/self/fd/0 2>/dev/null || echo refused"
+    assert engine.out("run", "--rm", "busybox", "sh", "-ec", script).split() == ["/dev/null", "refused"]
+
+
+def test_a_volume_of_an_image_cannot_cover_the_root(engine: Engine) -> None:
+    engine.cli("run", "--name", "maker", "busybox", "ln", "-s", "/", "/x")
+    image = engine.out("commit", "-c", "VOLUME /x", "maker")
+    assert "on the top of rootfs" in engine.cli("run", "--rm", image, "true", check=False).stderr
+
+
+def test_a_tree_of_any_depth_is_deleted(tmp_path: Path) -> None:
+    top = os.open(tmp_path, os.O_RDONLY)
+    (tmp_path / "d").mkdir()
+    for _ in range(3000):
+        (tmp_path / "new").mkdir()
+        (tmp_path / "d").rename(tmp_path / "new/d")
+        (tmp_path / "new").rename(tmp_path / "d")
+    remove_tree(top, b"d")
+    os.close(top)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_failed_fill_is_reported_and_costs_no_later_data(engine: Engine) -> None:
+    """The second name of the file cannot be made, because the first has too long a path in the volume."""
+    deep = "d/" + "/".join(["x" * 200] * 20 + ["y" * 65])
+    engine.cli("run", "--name", "maker", "busybox", "sh", "-ec", f"mkdir -p {deep}; touch d/z; ln d/z {deep}/f")
+    image = engine.out("commit", "maker")
+    assert "failed to populate volume" in engine.cli("create", "-v", "data:/d", image, check=False).stderr
+    engine.cli("run", "--rm", "-v", "data:/v", "busybox", "touch", "/v/precious")
+    assert engine.out("run", "--rm", "-v", "data:/etc", "busybox", "ls", "/etc/precious")

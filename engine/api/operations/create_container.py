@@ -191,7 +191,7 @@ class NewContainer:
         context = self._context
         if command.fills:
             after = await context.pump.until(CONTAINER, command.container_id, lambda now: not now.filling)
-            if after.status is Status.REMOVING and after.error:
+            if after.error:
                 await context.pump.until(CONTAINER, command.container_id, lambda now: now.status is Status.REMOVED)
                 raise PortError("create", f"failed to populate volume: {after.error}")
             return

@@ -216,11 +216,13 @@ def read_in_root(root: str, path: str) -> bytes:
 
 def _read_regular(place: int) -> bytes:
     """Read the file of an O_PATH descriptor and close the descriptor. Returns b"" if it is not a regular file. Other
-    files are not opened, because opening a fifo blocks, and opening a device can have effects."""
+    files are not opened, because opening a fifo blocks, and opening a device can have effects. So can reading
+    /proc/kmsg, whose size is 0. A file with a lease is not waited for."""
     try:
-        if not stat.S_ISREG(os.fstat(place).st_mode):
+        found = os.fstat(place)
+        if not (stat.S_ISREG(found.st_mode) and found.st_size):
             return b""
-        with open(f"/proc/self/fd/{place}", "rb") as file:
+        with open(os.open(f"/proc/self/fd/{place}", os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             return file.read(FILE_SIZE_MAX)
     finally:
         os.close(place)

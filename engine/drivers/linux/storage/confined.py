@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from engine.drivers.linux.runtime.supervisor import kernel as mounts
+from engine.drivers.linux.storage import kernel
 
 NO_DEVICES, NO_LINKS = 0x4, 0x200000
 """MOUNT_ATTR_NODEV and MOUNT_ATTR_NOSYMFOLLOW."""
@@ -27,9 +28,11 @@ def confined(directory: str) -> Iterator[str]:
         os.close(tree)
 
 
-def refuse_devices() -> None:
-    """Change this process's root to a copy of it in which no device is opened. The descriptor keeps the copy."""
-    tree = mounts.open_tree(b"/", recursive=True)
-    mounts.set_mount_attributes(tree, b"", NO_DEVICES, recursive=True)
-    os.fchdir(tree)
-    os.chroot(".")
+def confine_root(procs: Iterable[bytes]) -> None:
+    """Continue in a copy of the mount namespace in which no device is opened. procs: the mount points of procfs, whose
+    links lead out of any root. Other links stay in it."""
+    kernel.unshare(kernel.CLONE_NEWNS)
+    mounts.set_mount_attributes(-1, b"/", NO_DEVICES, recursive=True)
+    for path in procs:
+        with contextlib.suppress(OSError):  # another mount hides it
+            mounts.set_mount_attributes(-1, path, NO_LINKS, recursive=True)

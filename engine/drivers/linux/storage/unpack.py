@@ -38,6 +38,8 @@ WHITEOUT_META_PREFIX = b".wh..wh."
 OPAQUE_MARKER = b".wh..wh..opq"
 
 _DIR_CACHE_MAX = 256
+_LISTED_DIR = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DEPTH_MAX = 500
 _REMOVED_AT_ONCE = 20_000
 _IMPLIED_MODE = 0o755
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -397,26 +399,37 @@ class Unpacker:
 def remove_tree(directory: int, base: bytes, removed: Callable[[int], None] | None = None) -> None:
     """Delete a tree below a directory fd without following links. removed: called with the inode of everything in
     it."""
-    fd = os.open(base, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+    top = os.open(base, _LISTED_DIR, dir_fd=directory)
     try:
-        is_empty = False
-        while not is_empty:
-            with os.scandir(fd) as found:
-                children = [
-                    (child.name, child.inode(), child.is_dir(follow_symlinks=False))
-                    for child in islice(found, _REMOVED_AT_ONCE)
-                ]
-            is_empty = len(children) < _REMOVED_AT_ONCE
-            for name, inode, is_directory in children:
-                if is_directory:
-                    remove_tree(fd, os.fsencode(name), removed)
-                else:
-                    os.unlink(name, dir_fd=fd)
-                if removed is not None:
-                    removed(inode)
+        _empty(top, top, 0, removed)
     finally:
-        os.close(fd)
+        os.close(top)
     os.rmdir(base, dir_fd=directory)
+
+
+def _empty(fd: int, top: int, depth: int, removed: Callable[[int], None] | None) -> None:
+    """A container can nest directories without limit, so very deep ones are moved to the top and deleted from there."""
+    while True:
+        with os.scandir(fd) as found:
+            children = [
+                (it.name, it.inode(), it.is_dir(follow_symlinks=False)) for it in islice(found, _REMOVED_AT_ONCE)
+            ]
+        for name, inode, is_directory in children:
+            if not is_directory:
+                os.unlink(name, dir_fd=fd)
+            elif depth == _DEPTH_MAX:
+                os.rename(name, os.urandom(16).hex(), src_dir_fd=fd, dst_dir_fd=top)
+            else:
+                below = os.open(name, _LISTED_DIR, dir_fd=fd)
+                try:
+                    _empty(below, top, depth + 1, removed)
+                finally:
+                    os.close(below)
+                os.rmdir(name, dir_fd=fd)
+            if removed is not None:
+                removed(inode)
+        if len(children) < (_REMOVED_AT_ONCE if depth else 1):
+            return
 
 
 def _clean(name: bytes) -> bytes:

@@ -168,6 +168,12 @@ class LocalVolumes:
             await self._workers.run("fill", fields)
             for mark, _ in marked:
                 os.unlink(mark)
+        except PortError:
+            # Now, because a marker that stays would make a later fill delete what containers write meanwhile.
+            for mark, each in marked:
+                with as_port_error("fill volume"):
+                    await trio.to_thread.run_sync(self._undo, each.name, mark, limiter=self._limiter)
+            raise
         finally:
             with contextlib.suppress(OSError):
                 os.rmdir(place)

@@ -12,6 +12,7 @@ import errno
 import fcntl
 import os
 import signal
+import stat
 import struct
 
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC = 1, 2, 4, 8
@@ -297,6 +298,23 @@ def open_read_only(program: bytes) -> int:
         os.close(tree)
         raise
     return tree
+
+
+def open_null() -> int:
+    """Return a descriptor of a read-only /dev/null of its own. A container could change the mode of the host's through
+    its stdin, unless this engine has no root, and so can make no device either."""
+    try:
+        tree = make_filesystem(b"tmpfs", [])
+        try:
+            os.mkdir("dev", dir_fd=tree)
+            os.mknod("dev/null", stat.S_IFCHR, os.makedev(1, 3), dir_fd=tree)
+            os.chmod("dev/null", 0o666, dir_fd=tree)
+            set_mount_attributes(tree, b"", MOUNT_ATTR_RDONLY, recursive=False)
+            return os.open("dev/null", os.O_RDWR, dir_fd=tree)
+        finally:
+            os.close(tree)
+    except PermissionError:
+        return os.open("/dev/null", os.O_RDWR)
 
 
 def move_mount(tree_fd: int, target_fd: int) -> None:

@@ -268,6 +268,8 @@ def _refuse_proc(root_fd: int, target: int, source: int | None) -> None:
     None for others."""
     root = os.readlink(through(root_fd))
     path = os.readlink(through(target)).removeprefix(root.rstrip(b"/")) or b"/"
+    if path == b"/":  # It would hide /proc too.
+        raise MountError(errno.EINVAL, "mountpoint is on the top of rootfs")
     if path == b"/proc":
         if source is None or (source >= 0 and not _is_procfs(source)):
             raise MountError(errno.EPERM, f'"{os.fsdecode(path)}" cannot be mounted because it is not of type proc')

@@ -56,7 +56,7 @@ class Supervisor:
             lambda key: key in self._table.exits,
         )
         self._table = ProcessTable(self._loop, self._engines, self._groups, self._journal, self._copier, self._clean)
-        self._null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
+        self._null = k.open_null()
         self._foreign = ForeignRuns(exec_root, self._settings, self._null, self._groups, self._table)
         self._native = NativeRuns(self._loop, self._settings, self._null, self._groups, self._table)
         self._placeholders: set[int] = set()

@@ -17,11 +17,12 @@ import posixpath
 import stat as stat_bits
 import sys
 import time
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from engine.drivers.linux.runtime.supervisor import kernel as mounts
 from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.storage.confined import NO_DEVICES, refuse_devices
+from engine.drivers.linux.storage.confined import NO_DEVICES, confine_root
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter
@@ -131,13 +132,13 @@ def _enter_running(pid: int) -> None:
         root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     except (FileNotFoundError, ProcessLookupError):
         raise TaskError("conflict", "container is not running") from None
-    owner = -1
+    owner, procs = -1, {b"/proc", *_mount_points(pid, {b"proc"})}
     if os.stat(f"/proc/{pid}/ns/user").st_ino != os.stat("/proc/self/ns/user").st_ino:
         owner = os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
     kernel.setns(namespace, kernel.CLONE_NEWNS)
-    os.fchdir(root)
+    os.fchdir(root)  # The working directory moves into the copy.
+    confine_root(procs)
     os.chroot(".")
-    refuse_devices()
     os.close(namespace)
     os.close(root)
     if owner >= 0:
@@ -177,13 +178,15 @@ def _enter_bare_root(pid: int) -> bool:
 def _made_up(pid: int) -> frozenset[bytes]:
     """Return /dev and the mount points of the kernel's own file systems. They contain no files of the container, and
     many cannot be read. dockerd's view of a container omits them too."""
-    found = {b"/dev"}
+    return frozenset({b"/dev", *_mount_points(pid, _MADE_UP)})
+
+
+def _mount_points(pid: int, kinds: Collection[bytes]) -> Iterator[bytes]:
     with contextlib.suppress(OSError), open(f"/proc/{pid}/mountinfo", "rb") as mounts:
         for line in mounts:
             before, _, after = line.partition(b" - ")
-            if after.split()[0] in _MADE_UP:
-                found.add(before.split()[4])
-    return frozenset(found)
+            if after.split()[0] in kinds:
+                yield before.split()[4]
 
 
 def _enter_stopped(fields: FilesFields, *, write: bool) -> None:
@@ -237,6 +240,7 @@ def _bind(source: str, target: int, id_map: IdMaps | None, *, writable: bool) ->
     neighbour replaces meanwhile, may lead from a writable directory into a protected one. id_map: show the owners that
     the container sees; if the file system does not support that, the host's owners are visible."""
     tree = mounts.open_tree(os.fsencode(source), recursive=True)
+    mounts.set_mount_attributes(tree, b"", NO_DEVICES, recursive=True)
     if id_map is not None:
         with contextlib.suppress(OSError):
             mounts.shift_owners(tree, _user_namespace(id_map), recursive=True)
@@ -277,7 +281,7 @@ def _mount_point(root: int, source: str, destination: str) -> int:
         _make_directories(root, path)
     else:
         _make_directories(root, path.rpartition(b"/")[0])
-        os.close(kernel.openat2(root, path, os.O_WRONLY | os.O_CREAT, mode=0o755))
+        os.close(kernel.openat2(root, path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK, mode=0o755))
     return kernel.openat2(root, path, os.O_PATH)
 
 
