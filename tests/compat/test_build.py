@@ -135,6 +135,10 @@ def test_arguments_follow_the_classic_rules(engine: Engine) -> None:
     assert "ARG token=none" in history and "s3cret" not in history
 
 
+def test_a_step_finds_the_folders_of_volumes(engine: Engine) -> None:
+    assert "Successfully built" in printed(engine, "FROM busybox\nVOLUME /data /etc\nRUN chown 7 /data")
+
+
 def test_triggers_and_repeated_steps_are_told(engine: Engine) -> None:
     text = printed(engine, "FROM busybox AS a\nONBUILD RUN expr 200 + 2\nFROM a\nFROM a")
     assert text.count("FROM a\n# Executing 1 build trigger\n") == 2 and text.count("\n202\n") == 1

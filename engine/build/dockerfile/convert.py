@@ -240,7 +240,16 @@ def _volume(context: Applying, instruction: Volume) -> None:
     if not all(paths):
         raise Fault("VOLUME specified can not be an empty string")
     context.state.image.volumes |= dict.fromkeys(paths)
-    context.record(f"VOLUME [{' '.join(paths)}]")
+    # The classic builder's containers mount the volumes, so a later RUN finds the folders.
+    later = (
+        each.instruction for each in context.state.commands if each.instruction.line.start > instruction.line.start
+    )
+    if context.conversion.options.is_classic and any(isinstance(each, Run) for each in later):
+        for path in paths:
+            _make_directory(context, path, "", instruction.code)
+            context.record(f"VOLUME [{path}]", has_layer=True)
+    else:
+        context.record(f"VOLUME [{' '.join(paths)}]")
 
 
 def _stop_signal(context: Applying, instruction: StopSignal) -> None:
@@ -275,23 +284,27 @@ def _workdir(context: Applying, instruction: Workdir) -> None:
     directory = path if path.startswith("/") else join(state.image.directory or "/", path)
     state.image.directory = state.directory = directory
     if directory != "/":
-        epoch = context.conversion.epoch_s
-        mkdir = MakeDirectory(
-            path=join("/", directory),
-            mode=0o755,
-            parents=True,
-            owner=owner(state.image.user),
-            timestamp=NONE if epoch is None else epoch * 1_000_000_000,
-        )
-        state.output = Output(
-            Step(
-                operation=File(actions=(FileAction(input=0, secondary_input=NONE, mkdir=mkdir),)),
-                sources=(state.output,),
-                metadata=context.conversion.described(context.name(context.shown(instruction.code)), ""),
-                ranges=context.ranges,
-            )
-        )
+        _make_directory(context, directory, state.image.user, instruction.code)
     context.record(f"WORKDIR {directory}", has_layer=directory != "/")
+
+
+def _make_directory(context: Applying, directory: str, user: str, code: str) -> None:
+    state, epoch = context.state, context.conversion.epoch_s
+    mkdir = MakeDirectory(
+        path=join("/", directory),
+        mode=0o755,
+        parents=True,
+        owner=owner(user),
+        timestamp=NONE if epoch is None else epoch * 1_000_000_000,
+    )
+    state.output = Output(
+        Step(
+            operation=File(actions=(FileAction(input=0, secondary_input=NONE, mkdir=mkdir),)),
+            sources=(state.output,),
+            metadata=context.conversion.described(context.name(context.shown(code)), ""),
+            ranges=context.ranges,
+        )
+    )
 
 
 _APPLY: Mapping[type[Instruction], Callable[[Applying, Any], None]] = {
