@@ -286,7 +286,9 @@ devices:
 """
 
 
-def test_cdi_specifications_give_devices_by_name_and_as_gpus(engine: Engine, sockets: Path) -> None:
+def test_cdi_specifications_give_devices_by_name_and_as_gpus(
+    engine: Engine, sockets: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """SYS-22, CTR-43."""
     folder = sockets / "cdi"
     folder.mkdir()
@@ -301,6 +303,12 @@ def test_cdi_specifications_give_devices_by_name_and_as_gpus(engine: Engine, soc
     host = {"DeviceRequests": [{"Driver": "cdi", "DeviceIDs": ["nvidia.com/gpu=0", "a.b/c=d"]}]}
     made = engine.post("/containers/create", {"Image": "busybox", "HostConfig": host})
     assert "unresolvable CDI devices a.b/c=d" in refusal(engine, "start", made["Id"])
-    assert "does not run hooks" in refusal(engine, "run", "--gpus=all", "busybox")
+    if not (shutil.which("runc") or shutil.which("crun")):
+        assert "does not run hooks" in refusal(engine, "run", "--gpus=all", "busybox")
     engine.cli("run", "--gpus=all", "--runtime=oci", "busybox", "true")
+    (folder / "hooked").unlink()
+    monkeypatch.setenv("PATH", os.path.dirname(tool("runc")), prepend=":")
+    engine.restart()
+    gpu = engine.out("run", "-d", "--gpus=all", "busybox", "sleep", "99")
+    assert engine.out("exec", gpu, "cat", "/lib/libgpu.so") == "lib"
     assert (folder / "hooked").exists()

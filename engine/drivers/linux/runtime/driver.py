@@ -12,6 +12,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import shlex
+import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -196,13 +198,12 @@ class LinuxRuntime:
         plan.check_user(launch.spec["process"], self.facts)
         if self._apparmor is not None and launch.spec["process"].get("apparmorProfile") == APPARMOR_DEFAULT:
             await self._apparmor.ensure_default()
+        if launch.runtime == "native" and launch.spec.get("hooks"):
+            launch = msgspec.structs.replace(launch, runtime=_runtime_for_hooks())
         if launch.runtime == "native":
             verb, prefix = "start", START_PREFIX + "error during container init: "
             spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
             compiled = self._compile(spec_filter) if spec_filter else Filter()
-            if launch.spec.get("hooks"):
-                words = "the native runtime does not run hooks, which a CDI device needs: use --runtime with runc"
-                raise PortError("start", words, fault=Fault.NOT_IMPLEMENTED)
             native = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
             native["placeholder"] = await self._scope(launch)
             prepared: ContainerPlan | ForeignPlan = native
@@ -475,6 +476,14 @@ def _last_complaint(log: str) -> str:
         with contextlib.suppress(msgspec.DecodeError):
             found = msgspec.json.decode(line, type=dict[str, str]).get("msg", found)
     return "; ".join((found, *(line for line in log.splitlines() if line.startswith("Error ("))))
+
+
+def _runtime_for_hooks() -> str:
+    """NVIDIA's devices have hooks, and `--gpus` should need no other option. Raises PortError."""
+    if found := shutil.which("runc") or shutil.which("crun"):
+        return shlex.quote(found)
+    words = "the native runtime does not run hooks, which a CDI device needs: install runc or crun"
+    raise PortError("start", words, fault=Fault.NOT_IMPLEMENTED)
 
 
 def _read(path: str) -> str:
