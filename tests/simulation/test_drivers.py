@@ -11,6 +11,7 @@ import trio
 
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.network_plugins import NetworkPlugins
+from engine.drivers.ports.nri import NriPlugins
 from engine.drivers.ports.swarm import SwarmDrivers
 from tests.simulation.drivers.all_drivers import simulated_drivers
 from tests.simulation.faults import Faults, Gate
@@ -36,7 +37,8 @@ async def test_a_simulated_driver_has_the_verbs_of_its_port(name: str) -> None:
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(1), nursery, lambda: 1)
         driver: Any = getattr(simulated_drivers(machine, Gate(), Faults(Random(1))), name)
-    port = get_type_hints(Drivers, localns={"SwarmDrivers": SwarmDrivers, "NetworkPlugins": NetworkPlugins})[name]
+    late = {each.__name__: each for each in (SwarmDrivers, NetworkPlugins, NriPlugins)}
+    port = get_type_hints(Drivers, localns=late)[name]
     for verb, definition in inspect.getmembers(port, inspect.isfunction):
         if verb.startswith("_"):
             continue

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -18,6 +18,7 @@ from engine.aggregates.values import etc_files
 from engine.aggregates.values.config import ContainerConfig, HostConfig
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network_drivers import HOST
 from engine.aggregates.values.signals import SIGKILL
 from engine.aggregates.values.subnet import DEFAULT_NETWORK
 from engine.drivers.ports.runtime import Exit, Launch, LogSpec, RootFilesystem, Stdio
@@ -26,9 +27,11 @@ from engine.http2.connection import ByteStream
 from engine.oci import spec as oci
 from engine.reactors.attached_output import run_attached
 from engine.reactors.base import ReactorContext
-from engine.reactors.build.step_networks import HOST, FindGuests, StepNetworks
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.oci_process import ProcessInput, process_spec
+
+if TYPE_CHECKING:
+    from engine.reactors.build.step_networks import FindGuests, StepNetworks
 
 DRAIN_S, END_S = 2.0, 10.0
 HOSTNAME = "buildkitsandbox"
@@ -66,7 +69,7 @@ class StepProcesses:
     it succeeds; takes a key and the work."""
 
     def __init__(self, context: ReactorContext, later: Later, network: ContainerNetwork, guests: FindGuests) -> None:
-        self.networks = StepNetworks(context, network, guests, self._now_or_later)
+        self._network, self._guests = network, guests
         self._context = context
         self._later = later
         self._ports = context.ports
@@ -74,6 +77,13 @@ class StepProcesses:
         self._host_profile = context.host_profile
         self._exits: dict[str, Exit] = {}
         self._waiting: dict[str, trio.Event] = {}
+
+    @cached_property
+    def networks(self) -> StepNetworks:
+        """Loaded for the first step."""
+        from engine.reactors.build.step_networks import StepNetworks
+
+        return StepNetworks(self._context, self._network, self._guests, self._now_or_later)
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -172,7 +182,7 @@ class StepProcesses:
             host=msgspec.structs.replace(run.host, cgroupns_mode=cgroupns),
             rootfs=run.rootfs,
             files={f"/etc/{name}": f"{folder}/{name}" for name in ("resolv.conf", "hostname", "hosts")},
-            shared=oci.Shared(network=netns_path, host_network=run.network == HOST),
+            shared=oci.Shared(network=netns_path, host_network=run.network == HOST.name),
         )
         spec = await process_spec(self._context, given)
         names = {variable.partition("=")[0] for variable in run.env}
@@ -186,12 +196,12 @@ class StepProcesses:
     def _etc(self, run: Run, endpoints: tuple[Endpoint, ...]) -> dict[str, str]:
         is_served = self.networks.has_resolver(endpoints)
         conf = etc_files.override(
-            self._host_profile.resolv_conf(reaches_loopback=is_served or run.network == HOST),
+            self._host_profile.resolv_conf(reaches_loopback=is_served or run.network == HOST.name),
             dns=self._config.dns,
             search=self._config.dns_search,
             options=self._config.dns_opts,
         )
-        if run.network == HOST:
+        if run.network == HOST.name:
             rendered = etc_files.for_host(conf)
         elif is_served:
             rendered = etc_files.for_embedded_resolver(conf)

@@ -18,13 +18,13 @@ from engine.bulkhead import run_forever
 from engine.drivers.ports.build_trees import is_layer
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.processes import StepProcesses
-from engine.reactors.build.step_networks import FindGuests
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.images.service import Images
 from engine.reactors.tasks import KeyedTasks, log_failure, retry_until_done
 
 if TYPE_CHECKING:
     from engine.reactors.build.service import Builds
+    from engine.reactors.build.step_networks import FindGuests
 
 NAME = "build"
 CLEAN_EVERY_S = 600.0

@@ -57,7 +57,8 @@ class LinuxPluginFiles:
             with open(unpacked / "config.json", "rb") as file:
                 config = file.read(CONFIG_BYTES_MAX + 1)
             rootfs = (unpacked / "rootfs").rename(folder / "rootfs")
-            made = await self._workers.run("diff_archive", {"upper": str(rootfs), "destination": str(plain)})
+            fields = {"upper": str(rootfs), "lowers": [], "destination": str(plain)}
+            made = await self._workers.run("diff_archive", fields)
             layer = await trio.to_thread.run_sync(_compressed, plain, limiter=self._limiter)
             for used in (upload, unpacked, plain):
                 self._places.discard(str(used))
