@@ -45,7 +45,7 @@ class Side:
     """A host with one container, at 10.0.1.<number>."""
 
     async def begin(self, world: World, networking: LinuxNetworking, number: int, address: str) -> Side:
-        self.overlays = networking.overlays()
+        self.networking, self.overlays = networking, networking.overlays()
         self.peer = DataPeer(number, address, await self.overlays.use_key(os.urandom(32)))
         key = ContainerID(str(number) * 64)
         join = world.plan_join(replace(NETWORK, subnets=("10.0.1.0/24",), gateways=("",)), key, number)
@@ -88,9 +88,7 @@ async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encryp
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
             tap.bind(("uplink", ALL_PROTOCOLS))
             assert await world.ask_tcp(near.fd, "10.0.1.100", 80, within_s=30) == "80 10.0.1.1"
-            seen = b""
-            while select.select([tap], [], [], 0)[0]:
-                seen += tap.recv(1 << 16)
+            seen = captured(tap)
         assert (b"80 10.0.1.1" in seen) != encrypted
         with pytest.raises(ConnectionRefusedError):
             await world.ask_tcp(near.fd, "10.0.1.101", 80, within_s=30)
@@ -104,6 +102,44 @@ async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encryp
             assert not select.select([server], [], [], 0.2)[0]
         assert await near.overlays.apply(DataPath()) == {}
         assert not [name for name in link_names() if name.startswith(("vx-", "wg-"))]
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
+async def test_the_mesh_carries_both_families_over_either(outer: tuple[str, str], encrypted: bool) -> None:
+    """NET-33, WIN-23. A container on a bridge of the first host stands for a client outside."""
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        plain = {"com.docker.network.bridge.enable_ip_masquerade": "false"}
+        client = await world.container(await world.network(19, ipv6=True, options=plain), 9)
+        gateway, key = await world.network(18), ContainerID(far.endpoint.container_id)
+        join = replace(world.plan_join(gateway, key, 2, interface="eth1"), default_route=True)
+        await far.networking.networks.create(gateway)
+        await far.networking.sandboxes.join(key, far.fd, [join])
+        await world.serve_tcp(far.fd, 80, address="::")
+        one, two = replace(near.peer, address=outer[0]), replace(far.peer, address=outer[1])
+        mesh = Mesh(vni=4096, mtu=1370, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
+        for side, own, other, port in (
+            (near, one, two, MeshPort(protocol="tcp", port=8080, remote={2: 1})),
+            (far, two, one, MeshPort(protocol="tcp", port=8080, local=((join.endpoint, 80),))),
+        ):
+            mesh = replace(mesh, ports=(port,), ipv6_ports=(port,), is_encrypted=encrypted)
+            assert await side.overlays.apply(DataPath(own=own, peers=(other,), port=4789, mesh=mesh)) == {}
+        assert await far.overlays.admit_ipv6(far.fd, join.endpoint, {"80/tcp"})
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+            tap.bind(("uplink", ALL_PROTOCOLS))
+            for entry, source in ((HOST_ADDRESS, client.address), (HOST_ADDRESS6, client.address6)):
+                assert (await world.ask_tcp(client.netns_fd, entry, 8080, within_s=30)).endswith(source)
+                assert (source.encode() in captured(tap)) != encrypted
+        assert await near.overlays.apply(DataPath()) == await far.overlays.apply(DataPath()) == {}
+
+
+def captured(tap: socket.socket) -> bytes:
+    seen = b""
+    while select.select([tap], [], [], 0)[0]:
+        seen += tap.recv(1 << 16)
+    return seen
 
 
 def udp() -> socket.socket:
