@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -47,6 +48,7 @@ from engine.projections.dispatcher import ProjectionDispatcher
 
 S = TypeVar("S")
 _LOGGER = logging.getLogger("ishmael.log")
+_FIRST = itemgetter(0)
 _KEEPER = Cause(actor="reactor:archive", correlation="archive")
 MakeCommitter = Callable[[LogRecorder, LogFile], Committer]
 
@@ -229,7 +231,15 @@ class Application:
         """
         if self._writer.full:
             await self._writer.wait_for_room()
-        call = await self._decide_durably(commands, cause, term)
+        while True:
+            if (refusal := self._committer.refusal(term)) is not None:
+                raise refusal
+            try:
+                call = self._decide(commands, cause)
+                break
+            except Rejected:
+                if await self._refusal_stands(commands):
+                    raise
         call.segments = segments
         if call.shown:
             self._decided += len(call.shown)
@@ -243,26 +253,15 @@ class Application:
             await basis.done.wait()
             if basis.error is not None:
                 raise basis.error.again() from basis.error
-        recorded = tuple(one for one, _ in call.shown)
+        recorded = tuple(map(_FIRST, call.shown))
         return Committed(recorded=recorded, position=recorded[-1].position if recorded else self.position)
 
-    async def _decide_durably(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Call:
-        """Decide without waiting. A refusal, however, waits until the events that it depends on are durable; if they
-        were not appended, the commands are decided again."""
-        while True:
-            refusal = self._committer.refusal(term)
-            if refusal is not None:
-                raise refusal
-            try:
-                return self._decide(commands, cause)
-            except Rejected:
-                streams = [self._by_command[type(command)].stream(command.key) for command in commands]
-                basis = self._writer.latest_on(streams)
-                if basis is None:
-                    raise
-                await basis.done.wait()
-                if basis.error is None:
-                    raise
+    async def _refusal_stands(self, commands: Sequence[Command]) -> bool:
+        """Wait until the events on which a refusal depends are durable. Return False if they were not appended."""
+        basis = self._writer.latest_on([self._by_command[type(command)].stream(command.key) for command in commands])
+        if basis is not None:
+            await basis.done.wait()
+        return basis is None or basis.error is None
 
     def _decide(self, commands: Sequence[Command], cause: Cause) -> Call:
         """Return the events of all commands. Works on its own copies of the folds, so Rejected changes nothing."""

@@ -42,8 +42,8 @@ class LocalCommitter:
 
     async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
         try:
-            insert = partial(self._recorder.insert_events, segments=segments)
-            await self._file.write(insert, events, len(events))
+            insert = self._recorder.insert_events
+            await self._file.write(partial(insert, segments=segments) if segments else insert, events, len(events))
         except PortError as error:
             settle(error)
             return

@@ -92,8 +92,9 @@ class Pump:
 
     def publish(self, events: Sequence[tuple[Recorded, Any]]) -> None:
         """Publish committed events in order, each with the state of its stream after it. Called by the writer."""
-        before = self.position
+        before, topics = self.position, {"": None}
         for recorded, state in events:
+            topics[recorded.kind] = topics[recorded.event.NAME] = None
             self._ring.append(recorded)
             self.position = recorded.position
             waiters = self._waiters.get(recorded.stream)
@@ -101,8 +102,7 @@ class Pump:
                 ended = self._ended(recorded.stream, state)
                 for waiter in waiters:
                     waiter.look(state, ended=ended)
-        kinds = {recorded.kind for recorded, _ in events}
-        for topic in ("", *kinds, *{recorded.event.NAME for recorded, _ in events}):
+        for topic in topics:
             for sleeper in self._sleepers.get(topic, ()):
                 if not sleeper.woken.is_set():
                     sleeper.cursor = before

@@ -118,13 +118,12 @@ class LogRecorder(SQLiteApplicationRecorder):
         assert writer is not None, "the recorder is not open"
         first = self.position + 1
         last = self.position + len(stored_events)
-        rows = [
-            (position, str(event.originator_id), event.originator_version, event.topic, event.state)
-            for position, event in enumerate(stored_events, first)
-        ]
-        leaves = b"".join(
-            chain.leaf(stream.encode(), version, topic.encode(), state) for _, stream, version, topic, state in rows
-        )
+        rows, hashes = [], []
+        for position, event in enumerate(stored_events, first):
+            stream, version = str(event.originator_id), event.originator_version
+            rows.append((position, stream, version, event.topic, event.state))
+            hashes.append(chain.leaf(stream.encode(), version, event.topic.encode(), event.state))
+        leaves = b"".join(hashes)
         seal = chain.seal(self.seal, first, last, leaves)
         try:
             writer.execute("BEGIN")

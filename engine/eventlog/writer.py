@@ -109,7 +109,8 @@ class GroupWriter:
         self._queue.calls.append(call)
         if self._bytes_max:
             self._queue.size += sum(len(event.state) for event in call.stored)
-        self._wake.set()
+        if len(self._queue.calls) == 1:
+            self._wake.set()
         return self._queue
 
     def latest_on(self, streams: Iterable[str]) -> Group | None:
@@ -136,8 +137,8 @@ class GroupWriter:
                 self._wake = trio.Event()
                 # Let other tasks run first, because a commit on the event loop blocks all of them for as long as the
                 # disk takes.
-                await trio.lowlevel.checkpoint()
-                while self._queue:
+                await trio.lowlevel.cancel_shielded_checkpoint()
+                while self._queue.calls:
                     await self._commit_group()
                 if self._closing:
                     return
@@ -148,13 +149,14 @@ class GroupWriter:
         self._make_room()
         stored = [event for call in group.calls for event in call.stored]
         segments = [each for call in group.calls for each in call.segments]
-        began = trio.current_time()
+        observers = tuple(self.commits.observers)
+        began = trio.current_time() if observers else 0.0
         await self._committer.commit(stored, partial(self._settle, group), segments)
         self.commits.failure = "" if group.error is None else group.error.message
-        for observe in self.commits.observers:
+        for observe in observers:
             observe(trio.current_time() - began)
         if group.error is None:
-            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.cancel_shielded_checkpoint()
 
     def _make_room(self) -> None:
         if self._room is not None:
