@@ -138,8 +138,8 @@ class Starts:
     async def start_again(self, effect: effects.StartAgain) -> None:
         """Wait until the start is due, and then request it, unless the state has changed in the meantime."""
         delay_ms = self._context.container(effect.container_id).restart_delay_ms
-        # With trio's clock, because the host's clock may be changed in the meantime.
-        await trio.sleep(wait_ns(effect.due_at, delay_ms, self._context.clock.now_ns()) / 1e9)
+        # With trio's clock, because the host's clock may be changed in the meantime. Rounded up, as it is a float.
+        await trio.sleep((wait_ns(effect.due_at, delay_ms, self._context.clock.now_ns()) + 1) / 1e9)
         await self._dependencies_begun(self._context.container(effect.container_id))
         state = self._context.container(effect.container_id)
         if state.status is Status.RESTARTING and state.run == effect.run:
