@@ -36,7 +36,7 @@ STREAMS_MAX = 1000
 HEADERS_BYTES_MAX = 1 << 20
 UNANSWERED_MAX = 100_000
 """Frames that a peer may send while it reads nothing. Replies to them wait in memory (CVE-2019-9512)."""
-_STREAK, _STREAK_GAP_S, _SMALL_BYTES, _GATHERING_S = 100, 0.01, 48 << 10, 0.001
+_STREAK, _STREAK_GAP_S, _SMALL_BYTES, _GATHERING_S = 100, 0.01, 16 << 10, 0.001
 """A peer that writes small frames without a pause is read less often, because each read wakes several tasks."""
 _PREFACE_BYTES, _FRAMES_AT_ONCE = 24, 50
 

@@ -116,12 +116,13 @@ def copy_content(
     name: str | bytes,
     new_name: str | bytes | None = None,
     finish: Callable[[int, int], None] | None = None,
+    mode: int = 0o600,
 ) -> None:
     """Copy the content of a regular file to a new file in another directory. finish: gets the fds of both."""
     reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=source)
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        writer = os.open(name if new_name is None else new_name, flags, 0o600, dir_fd=target)
+        writer = os.open(name if new_name is None else new_name, flags, mode, dir_fd=target)
         try:
             head = os.read(reader, _SMALL_BYTES)
             if len(head) == _SMALL_BYTES or os.write(writer, head) < len(head):

@@ -7,11 +7,11 @@ their first name. The xattrs security.capability and user.* are kept. Standard l
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import stat
-from collections.abc import Collection, Iterator, Mapping
+import zlib
+from collections.abc import Collection, Mapping
 
 from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.xattrs import is_private
@@ -46,6 +46,9 @@ def header(
     xattrs: Mapping[bytes, bytes] | None = None,
 ) -> bytes:
     """Return the header block of one entry, preceded by a PAX header if necessary."""
+    fits = uid | gid <= _OCTAL_ID_MAX and 0 <= size | mtime_s <= _OCTAL_SIZE_MAX
+    if fits and len(name) <= 100 and name.isascii() and not (link or xattrs):
+        return _block(name, kind, mode, uid, gid, size, mtime_s, link, device)
     records: dict[bytes, bytes] = {}
     if len(name) > 100 or not name.isascii():
         records[b"path"] = name
@@ -70,14 +73,19 @@ def padding(size: int) -> bytes:
     return bytes(-size % BLOCK)
 
 
-@contextlib.contextmanager
-def left_out() -> Iterator[None]:
-    """Omit files that vanish while the tree is read, and those that are too deep for a path, as dockerd does."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG):
-            raise
+class left_out:  # noqa: N801 - used like a function, for each file
+    """Omits files that vanish while the tree is read, and those that are too deep for a path, as dockerd does."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, _: object) -> bool:
+        return isinstance(error, OSError) and error.errno in (
+            errno.ENOENT,
+            errno.ELOOP,
+            errno.ENOTDIR,
+            errno.ENAMETOOLONG,
+        )
 
 
 class TreeWriter:
@@ -140,7 +148,7 @@ class TreeWriter:
                     mtime_s=self.time_of(found),
                     link=first if first is not None else os.readlink(source) if kind == b"2" else b"",
                     device=(os.major(found.st_rdev), os.minor(found.st_rdev)) if kind in b"34" else (0, 0),
-                    xattrs=self.xattrs_of(source) if first is None else None,
+                    xattrs=self.xattrs_of(fd if size else source) if first is None else None,
                 )
             )
             if first is None and found.st_nlink > 1 and kind != b"5":
@@ -151,10 +159,10 @@ class TreeWriter:
             if fd >= 0:
                 os.close(fd)
 
-    def xattrs_of(self, source: bytes) -> dict[bytes, bytes]:
+    def xattrs_of(self, source: bytes | int) -> dict[bytes, bytes]:
         """Return those that archives keep."""
         try:
-            names = os.listxattr(source, follow_symlinks=False)
+            names = os.listxattr(source, follow_symlinks=isinstance(source, int))
         except OSError:
             return {}  # a file system without xattrs
         kept = {}
@@ -162,7 +170,7 @@ class TreeWriter:
             if is_private(name):
                 continue
             if name == b"security.capability" or name.startswith(b"user."):
-                kept[name] = os.getxattr(source, name, follow_symlinks=False)
+                kept[name] = os.getxattr(source, name, follow_symlinks=isinstance(source, int))
             else:
                 self.is_exact = False
         return kept
@@ -226,7 +234,8 @@ def _block(
     head = b"%s%07o\0%07o\0%07o\0%011o\0%011o\0" % (name[:100].ljust(100, b"\0"), mode, uid, gid, size, mtime_s)
     numbers = b"%07o\0%07o\0" % device if kind in (b"3", b"4") else bytes(16)
     tail = b"%s%sustar\x0000%s%s%s" % (kind, link[:100].ljust(100, b"\0"), bytes(64), numbers, bytes(167))
-    checksum = sum(head.translate(None, b"\0")) + sum(tail.translate(None, b"\0")) + 8 * 32
+    # The lower half of an Adler-32 is the sum of the bytes, up to 65,520. Each of the two has at most 30,000.
+    checksum = (zlib.adler32(head, 0) & 0xFFFF) + (zlib.adler32(tail, 0) & 0xFFFF) + 8 * 32
     return head + b"%06o\0 " % checksum + tail
 
 

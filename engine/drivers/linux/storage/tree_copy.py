@@ -45,10 +45,13 @@ class Attributes:
     def apply(self, source: str | int, target: str | int, found: os.stat_result) -> None:
         """Set the attributes of a copy. Both are fds, or paths whose last part is not followed."""
         is_open = isinstance(target, int)
-        os.chown(target, *(self.owner or (found.st_uid, found.st_gid)), follow_symlinks=is_open)
-        if not stat.S_ISLNK(found.st_mode):
-            mode = stat.S_IMODE(found.st_mode)
-            os.chmod(target, self.mode(mode, stat.S_ISDIR(found.st_mode)) if self.mode else mode)
+        owner, mode = self.owner or (found.st_uid, found.st_gid), stat.S_IMODE(found.st_mode)
+        mode = self.mode(mode, stat.S_ISDIR(found.st_mode)) if self.mode else mode
+        now = os.stat(target, follow_symlinks=is_open)  # takes a fraction of the time of a change
+        if (now.st_uid, now.st_gid, stat.S_IMODE(now.st_mode)) != (*owner, mode):
+            os.chown(target, *owner, follow_symlinks=is_open)
+            if not stat.S_ISLNK(found.st_mode):
+                os.chmod(target, mode)
         copy_xattrs(source, target, follow=is_open)
         self.stamp(target, found)
 
@@ -174,7 +177,18 @@ class Copier:
             target = self._make(directory)
             if not directory.is_new:
                 self._make_room(target, name, place)
+            elif stat.S_ISREG(found.st_mode) and found.st_nlink == 1:
+                target = self._in_upper(directory)
             self._file(directory.source, name, target, name, place, found)
+
+    def _in_upper(self, directory: _Directory) -> int:
+        """Return a new directory without the overlay, which doubles the cost of making a file. The overlay has neither
+        lower files there nor a cache of it, so it finds these files like its own."""
+        if self._target.upper is None:
+            return directory.target
+        if directory.upper < 0:
+            directory.upper = self._target.upper.directory(directory.place)
+        return directory.upper
 
     def _make(self, directory: _Directory) -> int:
         """Create a directory after its parents. A directory that is not selected itself is created only when something
@@ -218,7 +232,7 @@ class Copier:
             self._copied[inode_of(found)] = place
         if stat.S_ISREG(found.st_mode):
             finish = partial(self._attributes.apply, found=found)
-            self._waiting.append(partial(copy_content, source, target, name, base, finish))
+            self._waiting.append(partial(copy_content, source, target, name, base, finish, found.st_mode & 0o777))
             return
         if stat.S_ISLNK(found.st_mode):
             os.symlink(os.readlink(name, dir_fd=source), base, dir_fd=target)
@@ -241,23 +255,23 @@ class Copier:
 
 
 class _Directory:
-    """A directory that is being copied. source, target: fds; target is -1 until it is created. above: None for the
+    """A directory that is being copied. source, target, upper: fds, or -1 until they are needed. above: None for the
     first one."""
 
-    __slots__ = ("above", "found", "is_new", "place", "source", "target")
+    __slots__ = ("above", "found", "is_new", "place", "source", "target", "upper")
 
     def __init__(self, above: _Directory | None, place: bytes, source: int, found: os.stat_result) -> None:
         self.above = above
         self.place = place
         self.source = source
         self.found = found
-        self.target = -1
+        self.target = self.upper = -1
         self.is_new = False
 
     def close(self) -> None:
-        os.close(self.source)
-        if self.target >= 0:
-            os.close(self.target)
+        for fd in (self.source, self.target, self.upper):
+            if fd >= 0:
+                os.close(fd)
 
 
 def _name_of_copy(path: bytes, resolved: bytes, *, whole: bool) -> bytes:

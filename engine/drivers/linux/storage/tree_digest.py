@@ -71,20 +71,20 @@ class TreeDigest:
                 self._file(fd, name, found, total)
 
     def _file(self, fd: int, name: bytes, found: os.stat_result, total: hashlib._Hash) -> None:
-        place = f"/proc/self/fd/{fd}/{os.fsdecode(name)}"
-        total.update(_head(place, found))
+        os.fchdir(fd)  # There is no *at call for xattrs, and a path through /proc takes twice as long.
+        total.update(_head(name, found))
         if stat.S_ISLNK(found.st_mode):
             total.update(os.readlink(name, dir_fd=fd))
         elif stat.S_ISREG(found.st_mode):
             with contextlib.suppress(OSError):
                 if self._noted:
-                    total.update(os.getxattr(place, DIGEST_XATTR))
+                    total.update(os.getxattr(name, DIGEST_XATTR))
                     return
             with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=fd), "rb", buffering=0) as file:
                 total.update(hashlib.file_digest(file, "sha256").digest())
 
 
-def _head(path: str, found: os.stat_result) -> bytes:
+def _head(path: str | bytes, found: os.stat_result) -> bytes:
     size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
     head = f"{found.st_mode} {found.st_uid} {found.st_gid} {size} {found.st_rdev}\0".encode()
     listed = os.listxattr(path, follow_symlinks=False)

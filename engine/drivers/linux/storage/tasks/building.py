@@ -133,7 +133,9 @@ class Stage:
         target = self._mount_point()
         kernel.mount_overlay(target, tuple(lowers), upper, work, volatile=True)
         self._mounts.append(target)
-        return self._root(target)
+        root = self._root(target)
+        root.upper = self._root(upper)
+        return root
 
     def readable(self, lowers: list[str]) -> Root:
         if len(lowers) == 1:

@@ -136,6 +136,8 @@ class _Receiver:
                 self._entry(packet.entry)
         elif packet.kind == packets.DATA:
             self._data(packet)
+            if packet.data:  # The file goes on, so nothing else has changed.
+                return False
         elif packet.kind == packets.ERROR:
             raise TaskError("invalid", f"error from sender: {packet.data.decode(errors='replace')}")
         elif packet.kind == packets.END:
