@@ -166,12 +166,18 @@ class Sessions:
     # -- all of them ---------------------------------------------------------------------------------------------------
 
     async def until_others_are_known(self) -> None:
-        """Wait until each ready worker has stored the address of another manager, for three periods at most."""
-        manager = self._manager
+        """Wait until each worker has stored the address of another manager, for three periods at most. Of those that
+        are down, only one that may be restarting counts."""
+        manager, recently = self._manager, trio.current_time() - MISSED_MAX * self.period_s
+
+        def counts(node: NodeState) -> bool:
+            restarts = node.message == STOPPED and self._heard.get(node.id, recently) > recently
+            return not node.peer and (node.status is NodeStatus.READY or restarts)
+
         with trio.move_on_after(MISSED_MAX * self.period_s):
             while True:
                 others = {node.manager_address for node in manager.views.nodes if node.peer not in (0, manager.log.id)}
-                workers = (node for node in manager.views.nodes if not node.peer and node.status is NodeStatus.READY)
+                workers = filter(counts, manager.views.nodes)
                 if all(others.intersection(self._known.get(node.id, ())) for node in workers):
                     return
                 await trio.sleep(PERIOD_S_MIN)

@@ -12,6 +12,7 @@ FOUND = {
     19: "a message that arrives after the log was closed",
     111: "a demoted manager that asks only its last leader, which was demoted too",
     645: "a command on the dead connection to the earlier life of a leader",
+    4762: "a worker that is stopped in order while its only manager is replaced",
     6076: "a worker that restarts while the only manager that it knows is demoted",
 }
 """Seeds that found a fault. When the engine changes, they become ordinary seeds; test_stories.py keeps the cases."""
