@@ -325,3 +325,35 @@ async def test_a_client_that_has_gone_holds_nobody_up(place: Place) -> None:
     with theirs:
         assert await attached_before_the_start(place, launch, theirs) == "gone"
     assert (await exit_of(place.runtime, launch)).exit_code == 0
+
+
+@pytest.mark.both_ways
+@pytest.mark.parametrize("cancelled", [False, True])
+async def test_a_start_whose_prerequisite_does_not_succeed_is_no_run(place: Place, cancelled: bool) -> None:
+    launch, ends = place.launch("true"), []
+    await place.runtime.list()  # as an engine does first
+
+    async def attach(task_status: trio.TaskStatus[None]) -> None:
+        end = await place.runtime.attach(
+            launch.container_id, theirs.fileno(), stdin=False, stdout=True, stderr=True, multiplexed=True,
+            registered=task_status.started,
+        )  # fmt: skip
+        ends.append(end.reason)
+
+    async def fail() -> None:
+        if cancelled:
+            scope.cancel()
+            await trio.sleep_forever()
+        raise LookupError
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs, trio.fail_after(DEADLINE_S):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(attach)
+            with trio.CancelScope() as scope, pytest.raises(LookupError):
+                await place.runtime.start(launch, fail)
+            inventory = await place.runtime.list()
+            assert inventory.running == inventory.exits == ()
+            await gone(place, launch)
+            assert await place.runtime.start(launch, trio.lowlevel.checkpoint)
+    assert ends == ["eof"]

@@ -18,7 +18,7 @@ from engine.drivers.ports.runtime import Stdio
 from engine.errors import Fault, PortError
 from tests.support.containers import Client, RuntimeFixture, cgroups_of, entries, logged, runtime_fixture
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 
 
 async def test_output_is_in_the_log_by_stream_with_dockers_fields(port: RuntimeFixture) -> None:

@@ -250,6 +250,7 @@ def revive(place: Place) -> None:
         ("stop", "in cgroups.remove", "supervisor"),  # the next supervisor did not know the cgroup
         ("execute", "before append", "engine"),  # the copier had the client, but its exec was neither started nor ended
         ("execute", "before runtime.execute", "engine"),
+        ("start", "after sandboxes.join", "engine"),  # the process waits at its gate
     ],
 )
 def test_deaths_that_once_left_something(place: Place, operation: str, point: str, victim: str) -> None:

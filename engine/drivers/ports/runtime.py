@@ -6,7 +6,7 @@ keeps exits in a journal until `forget`, so an engine that was stopped finds all
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 import msgspec
@@ -133,12 +133,21 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     orphans: tuple[str, ...] = ()
 
 
+Prerequisite = Callable[[], Awaitable[None]]
+"""Work that must have succeeded before a container's program runs."""
+
+
 class Runtime(Protocol):
     """Starts and ends processes."""
 
-    async def start(self, launch: Launch) -> int:
+    async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
         """Start the container's first process and return its pid, once exec has succeeded. Raises PortError with
-        exit_code 126, 127 or 128 if it has not; everything is undone then."""
+        exit_code 126, 127 or 128 if it has not; everything is undone then.
+
+        prerequisite: is called at most once, and has ended when this returns or raises. Meanwhile the driver may begin
+        the process, but mounts nothing and runs no program. If it raises, so does this. Then, as after a cancellation
+        or the engine's death during it, there has been no run: there is no exit, attached clients still wait, and the
+        same launch can be started again."""
         ...
 
     async def execute(self, launch: ExecLaunch) -> int:

@@ -46,13 +46,13 @@ class LogPlugins:
         """Take over the runs that an earlier engine has announced."""
         self._works = KeyedTasks(nursery)
         for state in self._context.views.containers:
-            if (state.alive or state.starting) and self._has_plugin(state):
+            if (state.alive or state.starting) and self.has_plugin(state):
                 self._watch(state)
 
     @asynccontextmanager
     async def piped(self, state: ContainerState, log: LogSpec) -> AsyncIterator[LogSpec]:
         """Surround the start of a process, and yield its log with the plugin's pipe, if any. Raises PortError."""
-        if not self._has_plugin(state):
+        if not self.has_plugin(state):
             yield log
             return
         ports = self._context.ports
@@ -68,7 +68,7 @@ class LogPlugins:
 
     async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
         """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises PortError."""
-        if self._has_plugin(state):
+        if self.has_plugin(state):
             plugins, name = self._context.ports.plugins, state.host.log_config.type
             with suppress(PluginRefused):
                 if (await plugins.call(name, "LogDriver.Capabilities", {}, _Capabilities)).cap.read_logs:
@@ -92,7 +92,7 @@ class LogPlugins:
                 if len(timely) < len(entries):
                     return
 
-    def _has_plugin(self, state: ContainerState) -> bool:
+    def has_plugin(self, state: ContainerState) -> bool:
         return state.host.log_config.type not in ("", "none", *self._context.host_profile.rules.log_drivers)
 
     async def _pipe(self, state: ContainerState) -> tuple[str, str]:

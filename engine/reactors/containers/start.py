@@ -3,7 +3,7 @@
 The order of effects is storage and volumes, network namespace, files in /etc, process. If a step fails, the container
 leaves its networks, and then the failure is reported, which releases its addresses and ports. The root file system and
 volumes remain, because the next start uses them again. The process is the last effect: when it runs, only its exit
-undoes the rest.
+undoes the rest. The runtime may begin the process while the networks are joined, but runs its program only afterwards.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER, PORTS
 from engine.aggregates.container import commands as c
-from engine.aggregates.container.donors import Kind, dependencies
+from engine.aggregates.container.donors import Kind, dependencies, donors
 from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
@@ -252,13 +252,16 @@ class Starts:
         mounts = await self._sources(state, rootfs)
         sandboxing = await self._open(state, joined=bool(planned))
         try:
-            if sandboxing.netns_fd >= 0:
-                if any(map(self._network.has_plugins, endpoints)):
-                    await self._attach(state, sandboxing.netns_fd, correlation)
-                    endpoints, planned = self._held(state)[0], self._planned(state)
-                await self._network.connect(state, sandboxing.netns_fd, endpoints, planned)
+            plugged = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
+            if plugged:
+                await self._attach(state, sandboxing.netns_fd, correlation)
+                endpoints, planned = self._held(state)[0], self._planned(state)
+            connect = partial(self._connect, state, sandboxing.netns_fd, endpoints, planned)
+            # Plugins may be slow, and must not hear of a run twice. The pids of donors in a spec must be fresh.
+            overlaps = bool(planned) and not (plugged or self.log_plugins.has_plugin(state) or donors(state.host))
+            if not overlaps:
+                await connect()
             files = await self._network.etc.write(state, endpoints)
-            await self._network.legacy_links.update_linking_containers(state)
             spec = await self._processes.of_container(state, rootfs, mounts, files, sandboxing)
             launch = Launch(
                 container_id=state.container_id,
@@ -278,11 +281,18 @@ class Starts:
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )
             async with self.log_plugins.piped(state, launch.log) as log:
-                return await self._runtime.start(replace(launch, log=log))
+                return await self._runtime.start(replace(launch, log=log), connect if overlaps else None)
         finally:
             # From here on, only the process holds the namespace.
             if sandboxing.netns_fd >= 0:
                 os.close(sandboxing.netns_fd)
+
+    async def _connect(
+        self, state: ContainerState, netns_fd: int, endpoints: tuple[Endpoint, ...], planned: tuple[Join, ...]
+    ) -> None:
+        if netns_fd >= 0:
+            await self._network.connect(state, netns_fd, endpoints, planned)
+        await self._network.legacy_links.update_linking_containers(state)
 
     async def _attach(self, state: ContainerState, netns_fd: int, correlation: str) -> None:
         """Have plugins complete the endpoints that the intent allocated."""

@@ -14,7 +14,7 @@ import pytest
 from engine.drivers.linux.runtime.supervisor import __main__ as program
 from engine.drivers.linux.runtime.supervisor import wire
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 PATIENCE_S = 20.0
 
 

@@ -13,7 +13,17 @@ from typing import Any, TypeVar
 
 import trio
 
-from engine.drivers.ports.runtime import ExecLaunch, Exit, Inventory, Launch, OutOfMemory, Running, Sample, StreamEnd
+from engine.drivers.ports.runtime import (
+    ExecLaunch,
+    Exit,
+    Inventory,
+    Launch,
+    OutOfMemory,
+    Prerequisite,
+    Running,
+    Sample,
+    StreamEnd,
+)
 from engine.errors import Fault, PortError
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Key, Machine, Namespace, Process
@@ -83,8 +93,13 @@ class SimulatedRuntime:
 
     # -- Runtime -------------------------------------------------------------------------------------------------------
 
-    async def start(self, launch: Launch) -> int:
+    async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
         key = (launch.container_id, launch.run, "")
+        if prerequisite is not None:
+            generation = self._machine.generation
+            await prerequisite()
+            if self._machine.generation != generation:  # the waiting process has died with its supervisor
+                raise self._lost("start")
 
         def begin() -> int:
             running = self._machine.find(launch.container_id)

@@ -27,12 +27,21 @@ from engine.drivers.linux.apparmor import AppArmor
 from engine.drivers.linux.logs.connect import NoLogServer, connect_to_log
 from engine.drivers.linux.logs.log_driver import LinuxLogDriver
 from engine.drivers.linux.logs.table import LOG_DRIVERS
-from engine.drivers.linux.runtime import cgroup_plan, plan, scope_plan, systemd
+from engine.drivers.linux.runtime import cgroup_plan, gate, plan, scope_plan, systemd
 from engine.drivers.linux.runtime.connection import Connection, Refusal
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.host import HostFacts, discover
 from engine.drivers.linux.runtime.seccomp import Filter, filter_of
-from engine.drivers.ports.runtime import ExecLaunch, Exit, Inventory, Launch, OutOfMemory, Running, StreamEnd
+from engine.drivers.ports.runtime import (
+    ExecLaunch,
+    Exit,
+    Inventory,
+    Launch,
+    OutOfMemory,
+    Prerequisite,
+    Running,
+    StreamEnd,
+)
 from engine.errors import Fault, PortError
 
 _logger = logging.getLogger(__name__)
@@ -83,6 +92,7 @@ class LinuxRuntime:
         self._ends: dict[int, StreamEnd] = {}
         self._filters: dict[bytes, Filter] = {}
         self._leaving = False
+        self._has_gates = False
         self._bulkhead = Bulkhead("connection to the supervisor")
 
     @property
@@ -147,6 +157,7 @@ class LinuxRuntime:
                 )
             )
         self._running = live
+        self._has_gates = "gates" in found  # an older supervisor has none
         for raw in found["running"]:
             if raw.get("ooms"):  # an older supervisor does not send this field
                 self._add_oom(OutOfMemory(container_id=raw["container_id"], run=raw["run"], count=raw["ooms"]))
@@ -194,14 +205,22 @@ class LinuxRuntime:
 
     # ---- Runtime
 
-    async def start(self, launch: Launch) -> int:
+    async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
         plan.check_user(launch.spec["process"], self.facts)
         if self._apparmor is not None and launch.spec["process"].get("apparmorProfile") == APPARMOR_DEFAULT:
             await self._apparmor.ensure_default()
         if launch.runtime == "native" and launch.spec.get("hooks"):
             launch = msgspec.structs.replace(launch, runtime=_runtime_for_hooks())
+        if prerequisite is not None:
+            if self._has_gates and gate.may_wait(launch):
+                return await gate.start_behind(prerequisite, lambda fd: self._start(launch, fd))
+            await prerequisite()
+        return await self._start(launch)
+
+    async def _start(self, launch: Launch, gate_fd: int = -1) -> int:
         if launch.runtime == "native":
-            verb, prefix = "start", START_PREFIX + "error during container init: "
+            verb = "start" if gate_fd < 0 else "start_gated"
+            prefix = START_PREFIX + "error during container init: "
             spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
             compiled = self._compile(spec_filter) if spec_filter else Filter()
             native = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
@@ -214,7 +233,7 @@ class LinuxRuntime:
             prepared = plan.foreign_plan(launch, self.facts, real, self._log_drivers)
         path = (launch.spec.get("linux") or {}).get("cgroupsPath") or f"/docker/{launch.container_id}"
         self._groups.learn({launch.container_id: plan.cgroup_path(path)})
-        fds = (launch.netns_fd,) if launch.netns_fd >= 0 else ()
+        fds = tuple(fd for fd in (gate_fd, launch.netns_fd) if fd >= 0)
         log = prepared["stdio"]["log"]
         if log["driver"] == "shipped":
             log["server"]["folder"] = self._exec_root

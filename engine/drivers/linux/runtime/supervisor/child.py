@@ -106,6 +106,8 @@ def container(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report
         _raise_loopback()
     if plan["oom_score_adj"] is not None:
         _write("/proc/self/oom_score_adj", str(plan["oom_score_adj"]).encode())
+    if "gate" in plan:
+        _pass_gate(plan["gate"], report)
     _build_tree(plan, settings.mountpoint)
     _name(plan)
     _write_sysctls(plan)
@@ -132,6 +134,14 @@ def _settle(plan: ContainerPlan, netns_fd: int, joins: list[tuple[int, int]], se
     os.setsid()
     k.join_session_keyring(plan["keyring"])
     return label
+
+
+def _pass_gate(gate: int, report: Reporter) -> None:
+    """Wait for the engine (../gate.py). Nothing that the process has done so far outlives it."""
+    if not os.read(gate, 1):
+        report.write("withdrawn")
+        os._exit(127)
+    os.close(gate)
 
 
 def _restrict(plan: ContainerPlan) -> None:

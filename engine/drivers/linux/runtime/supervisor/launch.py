@@ -30,7 +30,7 @@ def fork_container(
     longer exists, or if the clone is refused."""
     with Report() as report:
         if plan["user_namespace"] is None:
-            kept = {netns_fd, *(fd for fd, _ in joins)}
+            kept = {netns_fd, plan.get("gate", -1), *(fd for fd, _ in joins)}
             pids = [_clone(plan["clone_flags"], plan["cgroup"]["into"])]
             _go_on(pids[0], "container", (plan, netns_fd, joins), stdio, settings, kept, report, anew=plan["traced"])
         else:

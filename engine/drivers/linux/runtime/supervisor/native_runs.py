@@ -68,6 +68,7 @@ class NativeRuns:
             joined = joins + [(netns, k.CLONE_NEWNET)] * (netns >= 0)
             listed = steps.container(plan, [flag for _, flag in joined], self._settings)
             given = (stdio.stdin, stdio.stdout, stdio.stderr, *(fd for fd, _ in joined))
+            given += (plan["gate"],) if "gate" in plan else ()
             pid, report = self._runner.create(plan["clone_flags"], plan["cgroup"]["into"], given, listed)
             return (0, report, (pid,)) if plan["pid_namespace"] else (pid, report, ())
 
@@ -78,6 +79,8 @@ class NativeRuns:
 
         try:
             netns = process.take_descriptors(fds)
+            if "gate" in plan:
+                plan["gate"] = process.hold(os.dup(plan["gate"]))
             # Joining a pid namespace affects only children of the process; see child.py.
             paths = (*plan["joins"], (plan["pid_namespace"], k.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]

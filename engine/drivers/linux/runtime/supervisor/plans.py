@@ -139,7 +139,7 @@ class StreamPlan(TypedDict):
 
 
 class ContainerPlan(TypedDict):
-    """The start of a container's first process. `traced` is set by the supervisor."""
+    """The start of a container's first process. `traced` and `gate` (a descriptor) are set by the supervisor."""
 
     container_id: str
     exec_id: str
@@ -168,6 +168,7 @@ class ContainerPlan(TypedDict):
     process: ProcessPlan
     stdio: StdioPlan
     traced: NotRequired[bool]
+    gate: NotRequired[int]
 
 
 class ForeignPlan(TypedDict):

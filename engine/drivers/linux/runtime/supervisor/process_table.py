@@ -122,6 +122,9 @@ class ProcessTable:
             self._on_start(process)
         elif note.kind == "error":
             self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
+        elif note.kind == "withdrawn" and not process.helpers:  # with a helper it has no gate, and the note is false
+            self._undo(process, reaped=reaped)
+            self._reply(process, False, {"message": "the start was withdrawn", "errno": 0, "exit_code": 128})
         elif note.kind == "declined" and process.second_way is not None:
             self._log_once(f"a list of steps ended at system call {note.words[:8]!r}, errno {note.number}")
             self._fork_again(process, process.second_way, reaped=reaped)
@@ -185,18 +188,21 @@ class ProcessTable:
 
     def fail(self, process: Process, message: str, exit_code: int, number: int, *, reaped: bool) -> None:
         """The child failed before it executed its program: clean up, then reply."""
+        self._undo(process, reaped=reaped)
+        self._copier.abort(*process.run_key)
+        self._reply(process, False, {"message": message, "errno": number, "exit_code": exit_code})
+
+    def _undo(self, process: Process, *, reaped: bool) -> None:
         self._end_helpers(process)
         if not reaped and process.pid:
             self._end(process.pid)
         self._remove(process)
         self._copier.close_pipes(process.take_pipes())
         process.close()
-        self._copier.abort(*process.run_key)
         if process.bundle is not None and not process.exec_id:
             self._clean(process.bundle)
         if not process.exec_id:
             self._groups.discard(process.id)
-        self._reply(process, False, {"message": message, "errno": number, "exit_code": exit_code})
 
     def _end_helpers(self, process: Process) -> None:
         """End the helpers before the first process, which ends only when its pid namespace has no other process."""

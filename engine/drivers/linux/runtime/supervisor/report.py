@@ -30,7 +30,8 @@ Ends = tuple[int, int, int]
 
 class Note:
     """kind: `ready` (only exec was left), `error` (with words, exit_code, and errno as `number`), `declined` (a step of
-    a list failed; words: the number of its system call), or anything else if the child did not get that far."""
+    a list failed; words: the number of its system call), `withdrawn` (its gate will not open), or anything else
+    if the child did not get that far."""
 
     __slots__ = ("exit_code", "kind", "number", "words")
 

@@ -137,6 +137,11 @@ class Supervisor:
             else:
                 self._release(placeholder)
 
+    def _do_start_gated(self, caller: tuple[Connection, int], fds: list[int], *, plan: ContainerPlan) -> object:
+        """Like `start`, but the process waits at the gate (../gate.py), which is the first descriptor."""
+        plan["gate"] = fds[0]
+        return self._do_start(caller, fds[1:], plan=plan)
+
     def _start(self, caller: tuple[Connection, int], fds: list[int], plan: ContainerPlan) -> object:
         container, run = plan["container_id"], plan["run"]
         known = self._table.find(container)
@@ -234,7 +239,8 @@ class Supervisor:
             for process in self._table.by_pid.values()
             if process.started
         ]
-        return {"running": running, "exits": list(self._table.exits.values()), "starting": self._table.starting}
+        exits = list(self._table.exits.values())
+        return {"running": running, "exits": exits, "starting": self._table.starting, "gates": True}
 
     def _do_forget(
         self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, run: int, exec_id: str,

@@ -4,8 +4,8 @@ A list has the steps of child.py and process.py in their order, and those module
 messages and no rare cases. If it cannot be written or one of its steps fails, a child of the interpreter starts again
 from the beginning (native_runs.py).
 
-The process gets these descriptors: the three of its report, its three streams, the namespaces to join, and for an
-exec the files through which it joins cgroups.
+The process gets these descriptors: the three of its report, its three streams, the namespaces to join, and then
+its gate, or for an exec the files through which it joins cgroups.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ _IS_HEARD = call("ppoll", (REPORT,), 1, (0, 0)) + s.require(RESULT, 0)
 _BEGIN = s.require(REPORT, REPORT_FD) + _DIE_WITH_SUPERVISOR + _IS_HEARD
 _SETSID, _NO_NEW_PRIVILEGES = call("setsid"), call("prctl", k.PR_SET_NO_NEW_PRIVS, 1)
 _AWAIT_ORDER = call("read", REPORT, s.BUFFER, 1) + s.require(RESULT, 1)
+_WITHDRAW = s.note(reports.note("withdrawn")) + call("exit_group", 127)
 _MAP_PID = call("mmap", 0, reports.PID_BYTES, k.PROT_READ_WRITE, k.MAP_SHARED, PID, to=PID)
 _MAP_PID += call("madvise", PID, reports.PID_BYTES, k.MADV_DONTFORK)
 _FORK_INSIDE = call("clone", k.SIBLING_FLAGS, 0, PID)
@@ -68,6 +69,8 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     if plan["loopback"]:
         steps.append(call("socket", socket.AF_INET, socket.SOCK_DGRAM, to=FILE))
         steps += call("ioctl", FILE, p.SIOCSIFFLAGS, p.LOOPBACK_UP), s.close(FILE)
+    if "gate" in plan:
+        steps.append(_pass_gate(Register(FIRST_NAMESPACE + len(namespaces))))
     steps.append(rootfs_steps.tree(plan, os.fsdecode(settings.mountpoint)))
     if plan["hostname"]:
         steps.append(call("sethostname", plan["hostname"], len(os.fsencode(plan["hostname"]))))
@@ -111,6 +114,11 @@ def _set(path: str, value: str) -> bytes:
     """Return the steps that write to a file of /proc."""
     checked = s.open_file(path, os.O_WRONLY) + s.require_filesystem(FILE, k.PROC_MAGIC)
     return checked + s.write(FILE, value.encode()) + s.close(FILE)
+
+
+@lru_cache(maxsize=4)
+def _pass_gate(gate: Register) -> bytes:
+    return call("read", gate, s.BUFFER, 1) + branch(s.require(RESULT, 1), otherwise=_WITHDRAW) + s.close(gate)
 
 
 def _oom_score(score: int | None) -> bytes:

@@ -1,0 +1,57 @@
+"""The gate at which a container's first process waits while the engine joins its networks.
+
+The gate is a pipe. The process reads one byte from it before its first mount. Only the engine has the other end, so
+the process reads the end of the file, and exits, if the engine fails, is cancelled or dies.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from engine.drivers.linux.runtime.scope_plan import scope_of
+from engine.drivers.ports.runtime import Launch, Prerequisite
+
+PASSES = b"!!"
+"""One for each way into a container, because the second may follow the first."""
+
+
+def may_wait(launch: Launch) -> bool:
+    """Whether the process may be begun early. No other container may see it, and no other program (a runtime, systemd,
+    a log server) may learn of a start that can still be withdrawn."""
+    linux = launch.spec.get("linux") or {}
+    namespaces = {entry["type"]: entry.get("path") or "" for entry in linux.get("namespaces") or ()}
+    is_alone = namespaces.get("pid") == "" and "user" not in namespaces
+    logs_here = bool(launch.log.path) or launch.log.driver == "none"
+    return is_alone and logs_here and launch.runtime == "native" and not scope_of(linux.get("cgroupsPath") or "")
+
+
+async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaitable[int]]) -> int:
+    """Run both to their ends, and return the pid. start: gets the gate, which opens when the prerequisite has returned.
+    If both fail, the prerequisite's error is raised."""
+    errors: list[Exception] = []
+    gate, opener = os.pipe()
+
+    async def keep() -> None:
+        try:
+            await prerequisite()
+            os.write(opener, PASSES)
+        except Exception as error:
+            errors.insert(0, error)
+        finally:
+            os.close(opener)
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep, name="gate")
+            try:
+                pid = await start(gate)
+            except Exception as error:
+                errors.append(error)
+    finally:
+        os.close(gate)
+    if errors:
+        raise errors[0]
+    return pid

@@ -1,0 +1,95 @@
+"""A container's first process while it waits at its gate. The contract is in contracts/test_runtime_both.py."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.values.config import HostConfig
+from engine.drivers.ports.runtime import Launch
+from engine.errors import PortError
+from engine.oci.spec import Shared
+from tests.linux.runtime.test_ahead import sleeper, until
+from tests.support.containers import RuntimeFixture, cgroups_of, logged
+
+pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+
+
+@pytest.fixture
+async def port(port: RuntimeFixture) -> RuntimeFixture:
+    await until(lambda: port.runtime._has_gates)
+    return port
+
+
+def members(launch: Launch) -> set[int]:
+    groups = cgroups_of(launch.container_id)
+    return {int(pid) for group in groups for pid in Path(group, "cgroup.procs").read_text().split()}
+
+
+async def waiting(launch: Launch) -> int:
+    """Return the pid of the process when it sleeps in a call whose third argument is 1: the read of one byte."""
+    await until(lambda: members(launch))
+    (pid,) = members(launch)
+    await until(lambda: Path(f"/proc/{pid}/syscall").read_text().split()[3:4] == ["0x1"])
+    return pid
+
+
+async def test_it_mounts_nothing_and_becomes_the_container(port: RuntimeFixture) -> None:
+    launch, seen = port.launch("ls", "/proc/self/fd"), []
+
+    async def look() -> None:
+        seen.append(await waiting(launch))
+        assert os.listdir(launch.rootfs.work) == os.listdir(launch.rootfs.upper) == []
+
+    assert [await port.runtime.start(launch, look)] == seen
+    await port.runtime.drained(launch.container_id, launch.run)
+    assert logged(launch).split() == ["0", "1", "2", "3"], "its streams, and the directory"
+
+
+async def test_the_second_way_passes_the_gate_too(port: RuntimeFixture) -> None:
+    with pytest.raises(PortError, match="executable file not found"):
+        await port.runtime.start(port.launch("nosuchcmd"), trio.lowlevel.checkpoint)
+
+
+async def test_one_that_is_killed_has_not_run(port: RuntimeFixture) -> None:
+    launch = port.launch("true")
+
+    async def kill() -> None:
+        os.kill(await waiting(launch), signal.SIGKILL)
+
+    with pytest.raises(PortError, match="killed before its program began"):
+        await port.runtime.start(launch, kill)
+    assert (await port.runtime.list()).exits == ()
+    await until(lambda: not cgroups_of(launch.container_id))
+
+
+async def test_it_dies_with_the_supervisor(port: RuntimeFixture) -> None:
+    launch = port.launch("true")
+
+    async def kill() -> None:
+        await waiting(launch)
+        os.kill((await port.runtime._connection.request("hello"))["pid"], signal.SIGKILL)
+        await until(lambda: not cgroups_of(launch.container_id))
+
+    with pytest.raises(PortError, match="not reachable"):
+        await port.runtime.start(launch, kill)
+    assert (await port.runtime.list()).exits == ()
+    assert os.listdir(launch.rootfs.work) == []
+
+
+async def test_none_is_begun_early_in_a_shared_pid_namespace(port: RuntimeFixture) -> None:
+    donor, pid = await sleeper(port)
+    beside = HostConfig(pid_mode=f"container:{donor.container_id}")
+    for host, shared in ((beside, Shared(pid=f"/proc/{pid}/ns/pid")), (replace(beside, pid_mode="host"), Shared())):
+        launch = port.launch("true", host=host, shared=shared)
+
+        async def look(launch: Launch = launch) -> None:
+            await port.runtime._connection.request("hello")  # requests are handled in order
+            assert not cgroups_of(launch.container_id)
+
+        await port.runtime.start(launch, look)
