@@ -18,7 +18,8 @@ from typing import NamedTuple, cast
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -27,11 +28,14 @@ from engine.aggregates.values.cluster import ClusterID, NodeID, Role, TrustRoot,
 ROOT_NAME = "swarm-ca"
 ROOT_DAYS = 20 * 365
 ROOT_DAYS_MIN = 365
+RSA_BITS_MIN, CURVE_BITS_MIN = 2048, 256
 BACKDATED = datetime.timedelta(hours=1)
 """Certificates are valid from this long before their creation, because clocks of nodes differ."""
 DIGEST_DIGITS, SECRET_DIGITS, SECRET_BYTES = 50, 25, 16
 ROLE_NAMES = {Role.MANAGER: "swarm-manager", Role.WORKER: "swarm-worker"}
 _TOKEN = re.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})", re.ASCII)
+_BOTH_SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+_SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 class BadCertificate(ValueError):  # noqa: N818 - it says what the certificate is
@@ -85,20 +89,53 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
     try:
         read = x509.load_pem_x509_certificates(certificate.encode())
         private = serialization.load_pem_private_key(key.encode(), None) if key else None
-        trust = _trust(read[0])
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        trust, flaw = _trust(read[0]), _flaw_of_root(read[0], now)
+    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension) as error:
         raise BadCertificate("could not parse the desired CA certificate") from error
     if len(read) != 1:
         raise BadCertificate("the desired CA certificate cannot contain multiple certificates")
     if read[0].not_valid_after_utc < now + datetime.timedelta(days=ROOT_DAYS_MIN):
         raise BadCertificate("CA certificate expires too soon")
+    if flaw:
+        raise BadCertificate(f"the desired CA certificate {flaw}")
     if private is None:
         return Root(trust, b"")
-    if not isinstance(private, ec.EllipticCurvePrivateKey):
-        raise BadCertificate("the key of the desired CA certificate must be one of an elliptic curve")
-    if _public(private.public_key()) != _public(cast(ec.EllipticCurvePublicKey, read[0].public_key())):
+    if not isinstance(private, _SigningKey):
+        raise BadCertificate("the key of the desired CA certificate must be an ECDSA or RSA key")
+    if _public(private.public_key()) != trust.public_key:
         raise BadCertificate("certificate key mismatch")
     return Root(trust, _pem(private))
+
+
+def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
+    """Return why TLS would refuse what this root signs; "" if it would not. A rotation to such a root would succeed
+    over the open connections, and afterwards no node could connect."""
+    is_authority = False
+    for extension in root.extensions:
+        match extension.value:
+            case x509.BasicConstraints(ca=True):
+                is_authority = True
+            case x509.KeyUsage(key_cert_sign=False):
+                return "may not sign certificates"
+            case x509.NameConstraints(permitted_subtrees=[_, *_]):
+                return "must not constrain names"
+            case x509.UnrecognizedExtension() if extension.critical:
+                return "has an unknown critical extension"
+    match root.public_key():
+        case rsa.RSAPublicKey(key_size=bits) if bits < RSA_BITS_MIN:
+            return f"needs a key of at least {RSA_BITS_MIN} bits"
+        case ec.EllipticCurvePublicKey(key_size=bits) if bits < CURVE_BITS_MIN:
+            return f"needs a key of at least {CURVE_BITS_MIN} bits"
+    if root.not_valid_before_utc > now:
+        return "is not valid yet"
+    if not _serves_both_sides(root):
+        return "must allow server and client authentication"
+    return "" if is_authority else "is not that of a CA"
+
+
+def _serves_both_sides(certificate: x509.Certificate) -> bool:
+    usages = (each.value for each in certificate.extensions if isinstance(each.value, x509.ExtendedKeyUsage))
+    return all(set(usage).issuperset(_BOTH_SIDES) for usage in usages)
 
 
 def cross_signed(old: Root, new: TrustRoot) -> str:
@@ -106,23 +143,19 @@ def cross_signed(old: Root, new: TrustRoot) -> str:
     then trusts certificates of the new one."""
     certificate = x509.load_pem_x509_certificate(new.certificate.encode())
     signer = x509.load_pem_x509_certificate(old.trust.certificate.encode())
-    public_key = cast(ec.EllipticCurvePublicKey, certificate.public_key())
     signed = (
         x509.CertificateBuilder()
         .subject_name(certificate.subject)
         .issuer_name(signer.subject)
-        .public_key(public_key)
+        .public_key(certificate.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(certificate.not_valid_before_utc)
         .not_valid_after(certificate.not_valid_after_utc)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(cast(ec.EllipticCurvePublicKey, signer.public_key())),
-            critical=False,
-        )
-        .sign(cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(old.key, None)), hashes.SHA256())
+        .add_extension(_key_id(certificate), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(_key_id(signer)), critical=False)
+        .sign(_private(old.key), hashes.SHA256())
     )
     return signed.public_bytes(Encoding.PEM).decode()
 
@@ -136,9 +169,8 @@ def request_of(key: bytes, like: str = "") -> bytes:
     """Return a request for a certificate (PEM). The signer determines its contents. like: a certificate whose
     subject is asked for."""
     subject = x509.load_pem_x509_certificate(like.encode()).subject if like else x509.Name([])
-    private = cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(key, None))
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
-    return builder.sign(private, hashes.SHA256()).public_bytes(Encoding.PEM)
+    return builder.sign(_private(key), hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
 def sign(
@@ -172,7 +204,6 @@ def sign(
         ]
     )
     names = [x509.DNSName(ROLE_NAMES[role]), x509.DNSName(node_id)]
-    signing_key = cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(root.key, None))
     certificate = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -183,15 +214,10 @@ def sign(
         .not_valid_after(now + datetime.timedelta(seconds=expiry_s))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
-        .add_extension(
-            x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
-        )
+        .add_extension(x509.ExtendedKeyUsage(_BOTH_SIDES), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(cast(ec.EllipticCurvePublicKey, signer.public_key())),
-            critical=False,
-        )
-        .sign(signing_key, hashes.SHA256())
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(_key_id(signer)), critical=False)
+        .sign(_private(root.key), hashes.SHA256())
     )
     return certificate.public_bytes(Encoding.PEM)
 
@@ -219,6 +245,8 @@ def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
         raise BadCertificate("its reply is no certificate of the swarm's root") from error
     if not fits:
         raise BadCertificate("its certificate is for another key")
+    if not _serves_both_sides(signed):
+        raise BadCertificate("its certificates must allow server and client authentication")
     return signed.public_bytes(Encoding.PEM)
 
 
@@ -294,11 +322,24 @@ def _trust(certificate: x509.Certificate) -> TrustRoot:
     return TrustRoot(certificate=pem, subject=certificate.subject.public_bytes(), public_key=public_key)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _key_id(root: x509.Certificate) -> x509.SubjectKeyIdentifier:
+    """TLS finds an issuer by this value, which a user's root may have computed in any way (RFC 5280, 4.2.1.2)."""
+    try:
+        return root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.SubjectKeyIdentifier.from_public_key(root.public_key())
+
+
+def _private(key: bytes) -> _SigningKey:
+    """`root_of` has validated an RSA key, which is too slow to repeat for each signature."""
+    return cast(_SigningKey, serialization.load_pem_private_key(key, None, unsafe_skip_rsa_key_validation=True))
+
+
+def _pem(key: _SigningKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def _public(key: ec.EllipticCurvePublicKey) -> bytes:
+def _public(key: PublicKeyTypes) -> bytes:
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 

@@ -7,6 +7,8 @@ from random import Random
 
 import pytest
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from engine.aggregates.values.cluster import Role
 from engine.clock import SystemClock
@@ -14,6 +16,7 @@ from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.ports.peers import Caller, Credentials, PeerGone, PeerNetwork
 from engine.errors import PortError
 from engine.peers import certificates
+from tests.peers.test_certificates import IS_CA, brought
 from tests.peers.test_server import HOST, NOW, ROOT, keys_of
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
 
@@ -55,6 +58,20 @@ async def test_both_sides_check_certificates(network: PeerNetwork) -> None:
     assert not await seen_as(network, other, manager)
     crossed = other._replace(certificate=other.certificate + certificates.cross_signed(ROOT, foreign.trust).encode())
     assert await seen_as(network, crossed, manager) == b"node"
+
+
+async def test_roots_of_other_tools_work_before_during_and_after_a_rotation(network: PeerNetwork) -> None:
+    for root in (
+        brought(IS_CA, x509.SubjectKeyIdentifier(b"any"), now=NOW),
+        brought(IS_CA, issuer="a company", now=NOW),
+        brought(IS_CA, key=rsa.generate_private_key(65537, 2048), now=NOW),
+    ):
+        assert await seen_as(network, keys_of(Role.WORKER, root), keys_of(Role.MANAGER, root)) == b"node"
+        for old, new in ((ROOT, root), (root, ROOT)):
+            manager = keys_of(Role.MANAGER, new, new, old)
+            chain = manager.certificate + certificates.cross_signed(old, new.trust).encode()
+            for worker in (keys_of(Role.WORKER, old), keys_of(Role.WORKER, new)):
+                assert await seen_as(network, worker, manager._replace(certificate=chain)) == b"node"
 
 
 async def test_a_port_has_one_listener_and_refuses_connections_without_it(network: PeerNetwork) -> None:

@@ -6,6 +6,8 @@ import datetime
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +17,18 @@ from engine.peers.certificates import BadCertificate
 
 NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 ROOT = certificates.new_root(NOW)
+IS_CA = x509.BasicConstraints(ca=True, path_length=None)
+
+
+def brought(*extensions, key=None, issuer: str = "own", now=NOW, begins_in_days: int = -1) -> certificates.Root:
+    """A root that another tool has made."""
+    key, day = key or ec.generate_private_key(ec.SECP256R1()), datetime.timedelta(days=1)
+    names = (x509.Name.from_rfc4514_string(f"CN={name}") for name in (issuer, "own"))
+    builder = x509.CertificateBuilder(*names, key.public_key(), 1, now + begins_in_days * day, now + 900 * day)
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=not isinstance(extension, x509.SubjectKeyIdentifier))
+    pem = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    return certificates.root_of(pem.decode(), certificates._pem(key).decode(), now)
 
 
 def signed(root: certificates.Root = ROOT, role: Role = Role.WORKER) -> bytes:
@@ -58,6 +72,21 @@ def test_a_root_that_a_user_brings_is_checked() -> None:
             certificates.root_of(certificate, private, NOW)
     with pytest.raises(BadCertificate, match="expires too soon"):
         certificates.root_of(pem, key, NOW + datetime.timedelta(days=19.5 * 365))
+
+
+def test_a_root_under_which_no_node_could_connect_is_refused() -> None:
+    for extensions, options, words in (
+        ((), {}, "not that of a CA"),
+        ((x509.BasicConstraints(ca=False, path_length=None),), {}, "not that of a CA"),
+        ((IS_CA, certificates._usage(signs_certificates=False)), {}, "may not sign"),
+        ((IS_CA, x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), {}, "client authentication"),
+        ((IS_CA, x509.NameConstraints([x509.DNSName("example.org")], None)), {}, "constrain names"),
+        ((IS_CA, x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3"), b"")), {}, "unknown critical"),
+        ((IS_CA,), {"key": ec.generate_private_key(ec.SECP224R1())}, "at least 256 bits"),
+        ((IS_CA,), {"begins_in_days": 1}, "not valid yet"),
+    ):
+        with pytest.raises(BadCertificate, match=words):
+            brought(*extensions, **options)
 
 
 @given(st.binary(max_size=200), st.integers(0, 600), st.integers(0, 255))

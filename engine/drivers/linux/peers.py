@@ -116,6 +116,7 @@ def _context(credentials: Credentials, *, server: bool) -> ssl.SSLContext:
     context.check_hostname = False
     if credentials.roots:
         context.load_verify_locations(cadata="".join(credentials.roots))
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # a user's root may be an intermediate of another CA
     if server:
         context.verify_mode = ssl.CERT_OPTIONAL
         context.num_tickets = 0  # sessions are not resumed, and tickets would block a client that reads nothing
