@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hmac
 import os
 from pathlib import Path
 
@@ -40,6 +41,14 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
     roots: tuple[str, ...]
     retired: tuple[int, ...] = ()
     """The Raft members whose certificates this node refuses."""
+    tunnel: bytes = b""
+    """See `tunnel_key`; b"" until the node's first key is replaced."""
+
+    @property
+    def tunnel_key(self) -> bytes:
+        """The private key for encrypted networks. It follows from the node's first key, and outlives it, so that a
+        renewal interrupts no traffic."""
+        return self.tunnel or hmac.digest(self.node, b"WireGuard", "sha256")
 
     def __repr__(self) -> str:
         return "NodeKeys(***)"

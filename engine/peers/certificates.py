@@ -250,6 +250,14 @@ def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
     return signed.public_bytes(Encoding.PEM)
 
 
+def is_for_key(certificate: bytes, key: bytes) -> bool:
+    """Whether a certificate (PEM) can be read, and belongs to a private key."""
+    try:
+        return x509.load_pem_x509_certificate(certificate).public_key() == _private(key).public_key()
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        return False
+
+
 def identity_of(certificate: bytes) -> Identity:
     """Return the contents of a node's certificate (DER or PEM). TLS has checked its signature. Raises
     BadCertificate."""

@@ -17,7 +17,6 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.membership import SELF
 from engine.aggregates.values.cluster import NodeDescription
 from engine.errors import PortError, ungrouped
-from engine.peers import certificates
 from engine.peers.frames import (
     HEARTBEAT_S,
     OLD_HISTORY,
@@ -138,7 +137,7 @@ class Agent:
 
     def _state(self) -> Report:
         identity = self.identity
-        request = certificates.request_of(identity.keys.node) if identity.is_due else b""
+        request = identity.renewal_request() if identity.is_due else b""
         self._reported = self._context.application.state(MEMBERSHIP, SELF).managers
         return Report(replace(self._describe(), trust=identity.trust), self._address, request, managers=self._reported)
 

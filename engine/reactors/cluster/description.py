@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import logging
 from collections.abc import Callable
 
@@ -48,10 +47,8 @@ class SelfDescription:
             other_addresses=self._others,
         )
 
-    async def use_key(self, node_key: bytes) -> None:
-        """The key for encrypted networks follows from that of the node's certificate, so it is kept, locked and
-        discarded with that one."""
-        private_key = hmac.digest(node_key, b"WireGuard", "sha256")
+    async def use_key(self, private_key: bytes) -> None:
+        """Set the key for encrypted networks, and describe its public half."""
         self._tunnel_key = await self._context.ports.swarm().overlays.use_key(private_key)
 
     async def run(self, report: Callable[[], None]) -> None:

@@ -46,6 +46,7 @@ class NodeIdentity:
         self.peer = peer
         self._renewed_at: datetime.datetime | None = None
         self._trust: TrustRoot | None = None
+        self._next_key = b""
         self.keys = keys
         self.unlock_key = unlock_key
         self.sealer = Sealer(keys.values, context.entropy) if keys.values else None
@@ -69,6 +70,13 @@ class NodeIdentity:
         aged = now > max(issued + (own.not_after - issued) * RENEW_AT, (self._renewed_at or issued) + RENEWAL_PAUSE)
         return aged or own.peer != self.peer or self.trust.certificate != self.keys.roots[0]
 
+    def renewal_request(self) -> bytes:
+        """Return a request for a new key, the same until its certificate comes. A manager shows its certificate to
+        everybody, so a stolen key that was used again would outlast each rotation of the root."""
+        if self._next_key in (b"", self.keys.node):
+            self._next_key = certificates.new_key()
+        return certificates.request_of(self._next_key)
+
     def check_expiry(self) -> None:
         """Of a worker, which cannot renew an expired certificate. Raises PortError in Docker's words."""
         if utc(self._context.clock.now_ns()) > certificates.identity_of(self.keys.certificate).not_after:
@@ -87,14 +95,12 @@ class NodeIdentity:
         return connection
 
     async def take(self, roots: tuple[str, ...], certificate: bytes = b"", retired: tuple[int, ...] = ()) -> None:
-        """Apply the leader's orders. certificate: b"" keeps the current one. Raises PortError."""
+        """Apply the leader's orders. certificate: the reply to `renewal_request`; anything else, such as b"", keeps
+        the current one. Raises PortError."""
         async with self._lock:
-            keys = replace(
-                self.keys,
-                roots=roots,
-                certificate=certificate or self.keys.certificate,
-                retired=retired or self.keys.retired,
-            )
+            keys = replace(self.keys, roots=roots, retired=retired or self.keys.retired)
+            if certificate and certificates.is_for_key(certificate, self._next_key):
+                keys = replace(keys, node=self._next_key, certificate=certificate, tunnel=keys.tunnel_key)
             await self._write(keys, self.unlock_key)
         if certificate:
             self._renewed_at = utc(self._context.clock.now_ns())

@@ -30,7 +30,6 @@ from engine.errors import PortError
 from engine.eventlog.application import Committed
 from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.replicated import NO_LEADER, ClusterLog, Member
-from engine.peers import certificates
 from engine.peers.connections import PeerConnections
 from engine.peers.frames import OLD_HISTORY, ManagerKeys, Orders, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
@@ -373,7 +372,7 @@ class Manager:
         await identity.take(self.cluster.trusted, retired=self.retired)
         if identity.is_due:
             try:
-                certificate = await self.authority.renew(self.node_id, certificates.request_of(identity.keys.node))
+                certificate = await self.authority.renew(self.node_id, identity.renewal_request())
                 await identity.take(identity.keys.roots, certificate)
             except PortError as error:
                 logger.warning("this node's certificate is not renewed yet: %s", error.message)

@@ -434,7 +434,7 @@ class SwarmService:
         from engine.reactors.cluster.worker import Worker
 
         describe = SelfDescription(self._context, self._support.describe, membership.addresses)
-        await describe.use_key(identity.keys.node)
+        await describe.use_key(identity.keys.tunnel_key)
         part: Manager | Worker
         if membership.peer:
             part = Manager(

@@ -62,7 +62,7 @@ async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
     assert identity.is_due
     assert identity.trust == root.trust
     certificate = certificates.sign(
-        following, certificates.request_of(identity.keys.node), node_id=NodeID("n"), cluster_id=ClusterID("c"),
+        following, identity.renewal_request(), node_id=NodeID("n"), cluster_id=ClusterID("c"),
         role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=86400.0,
     )  # fmt: skip
     await identity.take(roots, certificate)
@@ -77,10 +77,24 @@ async def test_a_certificate_for_an_hour_is_not_renewed_without_pause(tmp_path: 
     identity, clock, root = made(tmp_path)
     clock.days = ahead_s / 86400
     certificate = certificates.sign(
-        root, certificates.request_of(identity.keys.node), node_id=NodeID("n"), cluster_id=ClusterID("c"),
+        root, identity.renewal_request(), node_id=NodeID("n"), cluster_id=ClusterID("c"),
         role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=3600.0,
     )  # fmt: skip
     await identity.take(identity.keys.roots, certificate)
     assert not identity.is_due
     clock.days += 1800 / 86400
     assert identity.is_due
+
+
+async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_path: Path) -> None:
+    identity, _, root = made(tmp_path)
+    old, request = identity.keys, identity.renewal_request()
+    identity.renewal_request()  # the next heartbeat asks again
+    certificate = certificates.sign(
+        root, request, node_id=NodeID("n"), cluster_id=ClusterID("c"), role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=1
+    )
+    for reply in (certificate, old.certificate, b"rubbish"):
+        await identity.take(old.roots, reply)
+        assert (identity.keys.certificate, identity.keys.tunnel_key) == (certificate, old.tunnel_key)
+        assert certificates.is_for_key(certificate, identity.keys.node)
+    assert not certificates.is_for_key(certificate, old.node)
