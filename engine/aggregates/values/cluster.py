@@ -24,6 +24,8 @@ ConfigID = NewType("ConfigID", str)
 ID_LENGTH = 25
 ID_BYTES = 16
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
+INT64_MAX = 2**63 - 1
+"""A node can send larger numbers. Docker's clients would refuse each list that contains one."""
 SECOND_NS = 1_000_000_000
 HOUR_NS = 3600 * SECOND_NS
 CERTIFICATE_EXPIRY_MIN_NS = HOUR_NS
@@ -132,6 +134,8 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise refused("InvalidArgument", "minimum certificate expiry time is: 1h0m0s")
         if self.heartbeat_period_ns < 0:
             raise refused("InvalidArgument", "heartbeat time period cannot be a negative duration")
+        if min(self.snapshot_interval, self.keep_old_snapshots, self.slow_follower_entries, self.force_rotate) < 0:
+            raise refused("InvalidArgument", "the settings of snapshots and ForceRotate cannot be negative")
 
 
 class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):

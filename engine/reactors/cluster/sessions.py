@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
 from engine.aggregates.node import LEFT, SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
-from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.cluster import INT64_MAX, NodeDescription, NodeID
 from engine.errors import PortError
 from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, Orders, PeerGone, Refused, Report
 from engine.peers.secure import SecureStream
+from engine.printable import printable
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -141,15 +142,14 @@ class Sessions:
             await self._execute(ReportNodeDown(node_id=node_id, at=at, message=LEFT if report.has_left else STOPPED))
             return True
         node = self._manager.views.nodes.get(node_id)
-        said = (NodeStatus.READY, report.description, report.address)
+        description, address = _presentable(report.description), printable(report.address)
+        said = (NodeStatus.READY, description, address)
         if (
             node is not None
             and (node.status, node.description, node.address) != said
             and self._spend_allowance(node_id)
         ):
-            await self._execute(
-                ReportNodeReady(node_id=node_id, at=at, description=report.description, address=report.address)
-            )
+            await self._execute(ReportNodeReady(node_id=node_id, at=at, description=description, address=address))
         return False
 
     async def lost(self, node_id: NodeID, gone: PeerGone) -> None:
@@ -212,6 +212,19 @@ class Sessions:
         if node.status is not NodeStatus.DOWN:
             at = self._manager.now_ns()
             await self._execute(ReportNodeDown(node_id=node.id, at=at, message=SILENT))
+
+
+def _presentable(said: NodeDescription) -> NodeDescription:
+    """One node must neither make `docker node ls` fail nor write rows of its own into it."""
+    return replace(
+        said,
+        hostname=printable(said.hostname),
+        engine_version=printable(said.engine_version),
+        nano_cpus=min(said.nano_cpus, INT64_MAX),
+        memory_bytes=min(said.memory_bytes, INT64_MAX),
+        generic_resources={kind: min(amount, INT64_MAX) for kind, amount in said.generic_resources.items()},
+        csi=tuple(replace(each, volumes_max=min(each.volumes_max, INT64_MAX)) for each in said.csi),
+    )
 
 
 class _Session:

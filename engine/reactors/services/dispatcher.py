@@ -18,7 +18,7 @@ from engine.aggregates.cluster_volume import PublishState, call_outcome
 from engine.aggregates.decider import Cause, Command, Rejected
 from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
-from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.cluster import INT64_MAX, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.clock import Clock
 from engine.errors import PortError, ungrouped
@@ -188,6 +188,7 @@ class Dispatcher:
             for port in seen.ports[: 2 * len(asked)]
         )
         ipv6_ports = tuple(sorted({port.target for port in asked}.intersection(seen.ipv6_ports)))
+        seen = replace(seen, pid=min(seen.pid, INT64_MAX), exit_code=min(seen.exit_code, INT64_MAX))
         return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports), ipv6_ports=ipv6_ports)
 
     async def _record_unmount(self, report: VolumeReport, node_id: NodeID, cause: Cause) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from engine.aggregates.values.cluster import NodeDescription
+from engine.aggregates.values.cluster import CsiNode, NodeDescription
 from engine.peers import certificates
 from engine.peers.frames import CALL_REPLY, ORDERS, CallsHello, PeerGone, Report, SessionHello
 from engine.peers.frames import Refused as RefusedFrame
@@ -69,3 +69,20 @@ async def test_a_worker_fills_neither_the_log_nor_the_port_and_takes_no_other_id
     assert isinstance(await held[-1].receive(ORDERS), RefusedFrame)
     for frames in held:
         await frames.aclose()
+
+
+@given(1, 1)
+async def test_nobody_stores_what_clients_cannot_read(swarm: Swarm) -> None:
+    (first, worker), huge = swarm.hosts, 2**64 - 1
+    frames = (await identity_of(worker).dial(first.address)).frames
+    csi = (CsiNode(plugin="p", node_id="n", volumes_max=huge),)
+    said = NodeDescription(hostname="a\nb", nano_cpus=huge, memory_bytes=huge, generic_resources={"x": huge}, csi=csi)
+    await frames.send(SessionHello())
+    await frames.send(Report(said, worker.address))
+    await trio.sleep(0.05)
+    shown = (await must(first, "GET", f"/nodes/{worker.status.node_id}"))["Description"]
+    assert shown["Hostname"] == r"a\nb"
+    assert str(huge) not in str(shown)
+    await frames.aclose()
+    with pytest.raises(Refused, match=r"400 .* cannot be negative"):
+        await must(first, "POST", "/swarm/update?version=1", {"Raft": {"SnapshotInterval": -1}})
