@@ -17,7 +17,7 @@ from typing import Protocol
 import trio
 
 from engine.errors import PortError, ungrouped
-from engine.peers.frames import CALL_REPLY, REFUSAL, Answer, Call, CallsHello, Frames, PeerGone, RaftHello
+from engine.peers.frames import CALL_REPLY, OLD_HISTORY, REFUSAL, Answer, Call, CallsHello, Frames, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
 from engine.raft.messages import AnyMessage, PeerID
 from engine.raft.node import NotLeading
@@ -65,6 +65,8 @@ class PeerConnections:
         self._calls: dict[PeerID, _Calls] = {}
         self._connecting: defaultdict[PeerID, trio.Lock] = defaultdict(trio.Lock)
         self._nursery: trio.Nursery | None = None
+        self.forked: set[PeerID] = set()
+        """The managers that have refused this one because their history is another."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled."""
@@ -101,6 +103,8 @@ class PeerConnections:
                 try:
                     await self._feed(peer, outbox)
                 except PortError as error:
+                    if error.message == OLD_HISTORY:
+                        self.forked.add(peer)
                     if error.message != last_warning:
                         logger.warning("manager %s: %s", peer, error.message)
                     last_warning = error.message

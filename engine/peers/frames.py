@@ -149,9 +149,11 @@ class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 class Heard(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports.
-    next_s: the next report is due after this time, if that is less than a period."""
+    next_s: the next report is due after this time, if that is less than a period. forked: one of the leader's managers
+    has gone on alone."""
 
     next_s: Annotated[float, msgspec.Meta(ge=0)] = math.inf
+    forked: bool = False
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -16,7 +16,7 @@ from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
 from engine.api.shapes import swarm as shapes
-from engine.planning.swarm import Rotations
+from engine.planning.swarm import PREPARING, Rotations
 
 STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
@@ -43,7 +43,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.post("/swarm/init")
     async def init() -> Response:
         body = _for_this_node(context, await decode_body(request, shapes.InitBody))
-        return json_response(await swarm_of(context).init(shapes.init_request(body), cause_of(request)))
+        return json_response(await _init(swarm_of(context), body))
 
     @routes.post("/swarm/join")
     async def join() -> Response:
@@ -84,6 +84,18 @@ def blueprint(context: ApiContext) -> Blueprint:
     return routes
 
 
+async def _init(swarm: Swarm, body: shapes.InitBody) -> str:
+    """Return the node's id. A manager that goes on alone then applies the request's settings like an update."""
+    goes_on, cause = swarm.status.is_manager, cause_of(request)
+    node_id = await swarm.init(shapes.init_request(body), cause)
+    if goes_on:
+        state, root = swarm.manager.cluster, body.spec.signing_root
+        spec = shapes.merged_spec(body, state.spec)
+        if spec != state.spec or root.certificate or root.key:
+            await swarm.manager.settings.update(state.version, spec, root, Rotations(), cause)
+    return node_id
+
+
 def swarm_of(context: ApiContext) -> Swarm:
     """Raises Rejected if the engine is read-only."""
     if context.swarm is None:
@@ -96,6 +108,8 @@ async def current(context: ApiContext) -> SwarmManager:
     old. Raises Rejected if this node is not a manager."""
     manager = swarm_of(context).manager
     if not await manager.refresh():
+        if manager.views.nodes.get(manager.node_id) is None:  # empty lists would be wrong, and not only old
+            raise Rejected(Reason.UNAVAILABLE, PREPARING)
         after_this_request(_mark_stale)
     return manager
 

@@ -143,14 +143,26 @@ def cluster_spec(body: SpecBody, base: ClusterSpec) -> ClusterSpec:
     )
 
 
+def merged_spec(body: InitBody, base: ClusterSpec) -> ClusterSpec:
+    """Return `base` with the settings that the body names (moby: MergeSwarmSpecToGRPC). Raises Rejected."""
+    spec = cluster_spec(body.spec, base)
+    return msgspec.structs.replace(
+        spec,
+        labels=spec.labels or base.labels,
+        keep_old_snapshots=spec.keep_old_snapshots or base.keep_old_snapshots,
+        external_cas=spec.external_cas or base.external_cas,
+        force_rotate=spec.force_rotate or base.force_rotate,
+        autolock=spec.autolock or body.auto_lock_managers or base.autolock,
+    )
+
+
 def init_request(body: InitBody) -> InitSwarm:
     """Convert the request's body. Raises Rejected."""
     if not body.listen_addr:
         raise Rejected(Reason.INVALID, 'invalid ListenAddr "": invalid empty address')
-    spec = cluster_spec(body.spec, NEW)
     return InitSwarm(
         addresses=AddressWishes(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
-        spec=msgspec.structs.replace(spec, autolock=spec.autolock or body.auto_lock_managers),
+        spec=merged_spec(body, NEW),
         signing_root=body.spec.signing_root,
         availability=availability(body.availability),
         pools=tuple(body.default_addr_pool or ()),
@@ -256,7 +268,8 @@ def local_info(status: SwarmStatus, state: ClusterState | None, nodes: Sequence[
         "LocalNodeState": status.state.value,
         "ControlAvailable": status.manages,
         "Error": status.error,
-        "RemoteManagers": [{"NodeID": ids.get(each, ""), "Addr": each} for each in status.managers] or None,
+        "RemoteManagers": [{"NodeID": ids.get(each, ""), "Addr": each} for each in sorted(ids) or status.managers]
+        or None,
     }
     if state is None:
         return shape

@@ -75,6 +75,8 @@ class Agent:
         self._left: trio.Event | None = None
         self.ousted = False
         """Whether a manager of another history has refused this one."""
+        self.forked = False
+        """Whether the leader says that one of its managers has gone on alone."""
         self.trouble = ""
         """Why there is no session, for users; "" if there is one."""
 
@@ -148,6 +150,7 @@ class Agent:
             if silence.cancelled_caught:
                 raise PeerGone("the leader does not answer")
             if isinstance(orders, Heard):
+                self.forked = orders.forked
                 self._pause.deadline = trio.current_time() + min(orders.next_s, self._period_s)
                 continue
             if isinstance(orders, Refused):

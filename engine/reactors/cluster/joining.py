@@ -1,4 +1,4 @@
-"""A node's request to join a cluster (gate.py is the other side).
+"""A node's request to join a cluster (gate.py is the other side), and the trial of its addresses.
 
 The node gets the root certificate over a connection that it cannot verify yet, and compares its digest with the one in
 the join token. Everything else uses a second connection, to a manager whose certificate that root has signed.
@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.membership import NodeAddresses
@@ -21,7 +22,7 @@ from engine.eventlog.cluster_keys import NodeKeys
 from engine.peers import certificates
 from engine.peers.frames import JOIN_REPLY, ROOT_REPLY, AskRoot, AskToJoin, Joined, PeerGone, Refused
 from engine.peers.secure import SecureStream, dial
-from engine.planning.swarm import JOIN_S, PORT, JoinSwarm, node_addresses, split_address
+from engine.planning.swarm import ANY_ADDRESS, JOIN_S, PORT, AddressWishes, JoinSwarm, node_addresses, split_address
 
 
 class Place(NamedTuple):
@@ -89,7 +90,7 @@ async def _ask(
             request=certificates.request_of(key),
             addresses=addresses,
             availability=request.availability,
-            cannot_listen=await _cannot_listen(network, addresses),
+            cannot_listen=await _cannot_listen(network, *split_address(addresses.listen, PORT)),
         )
         with trio.move_on_after(JOIN_S):
             await connection.frames.send(question)
@@ -105,10 +106,27 @@ async def _ask(
         await connection.frames.aclose()
 
 
-async def _cannot_listen(network: PeerNetwork, addresses: NodeAddresses) -> str:
-    """Try the port before the cluster admits a manager that could never take part. A token does not show its role."""
+async def addresses_after_fork(
+    network: PeerNetwork, own: NodeAddresses, wishes: AddressWishes, interfaces: Sequence[HostInterface]
+) -> NodeAddresses:
+    """Return the addresses with which a manager goes on alone: its own, unless the user names others. They are tried
+    first, because a fork cannot be undone. Raises Rejected."""
+    if not (wishes.advertise or wishes.data_path) and split_address(wishes.listen, PORT) == (ANY_ADDRESS, PORT):
+        return own
+    advertise = wishes.advertise or split_address(own.advertise, PORT)[0]
+    addresses = node_addresses(replace(wishes, advertise=advertise), interfaces)
+    host, port = split_address(addresses.listen, PORT)
+    is_own_port = port == split_address(own.listen, PORT)[1]
+    if words := await _cannot_listen(network, host, 0 if is_own_port else port):
+        raise Rejected(Reason.SYSTEM, words)
+    return addresses
+
+
+async def _cannot_listen(network: PeerNetwork, host: str, port: int) -> str:
+    """Try a port before the cluster gets a manager that could never take part. Return the error, or "". Each node that
+    joins does it, because a token does not show its role."""
     try:
-        await (await network.listen(*split_address(addresses.listen, PORT))).aclose()
+        await (await network.listen(host, port)).aclose()
     except PortError as error:
         return error.message
     return ""

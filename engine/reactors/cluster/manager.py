@@ -26,7 +26,7 @@ from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeI
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.bulkhead import run_forever
 from engine.drivers.ports.logs import LogEntry, LogQuery
-from engine.errors import PortError
+from engine.errors import Fault, PortError
 from engine.eventlog.application import Committed
 from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.replicated import NO_LEADER, ClusterLog, Member
@@ -176,7 +176,9 @@ class Manager:
     # -- for the API ---------------------------------------------------------------------------------------------------
 
     async def execute(self, *commands: Command, cause: Cause) -> Committed:
-        """See `ClusterLog.execute`."""
+        """See `ClusterLog.execute`. A manager that cannot write refuses at once: it would not learn the outcome."""
+        if self.log.node.disk_trouble:
+            raise PortError("change the swarm", self.trouble, fault=Fault.UNAVAILABLE)
         return await self.log.execute(*commands, cause=cause)
 
     async def refresh(self) -> bool:
@@ -247,9 +249,15 @@ class Manager:
         """A problem for users; "" if there is none."""
         if self.log.node.disk_trouble:
             return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
-        if self.log.leader is not None:
-            return ""
-        return OLD_HISTORY if self.agent.ousted else NO_LEADER
+        if self.log.leader is None:
+            return OLD_HISTORY if self.agent.ousted else NO_LEADER
+        forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked
+        return OLD_HISTORY if forked else ""
+
+    @property
+    def knows_of_fork(self) -> bool:
+        """On the leader: whether a voter has gone on alone, although the others are a majority without it."""
+        return not self.connections.forked.isdisjoint(self.log.node.configuration.voters)
 
     # -- for the other parts of a manager ------------------------------------------------------------------------------
 

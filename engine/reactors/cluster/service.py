@@ -195,12 +195,16 @@ class SwarmService:
     async def _go_on_alone(self, request: InitSwarm, cause: Cause) -> NodeID:
         """`--force-new-cluster`: continue with this manager and all its data, without the others. `_resume` forks the
         log, also after a crash."""
+        from engine.reactors.cluster.joining import addresses_after_fork
+
         own = self._membership
         if not own.peer or self._locked:
             raise Rejected(Reason.UNAVAILABLE, LOCKED if self._locked else WORKER)
-        addresses = own.addresses
-        if request.addresses.advertise:
-            addresses = node_addresses(request.addresses, await self._networks.interfaces())
+        if self._part is not None and self.manager.views.nodes.get(own.node_id) is None:
+            raise Rejected(Reason.UNAVAILABLE, "this manager has not received the swarm's log, and cannot go on alone")
+        request.spec.check()
+        interfaces = await self._networks.interfaces()
+        addresses = await addresses_after_fork(self._context.ports.peers, own.addresses, request.addresses, interfaces)
         history = self._context.entropy.token(HISTORY_BYTES).hex()
         unlock_key = self._part.agent.identity.unlock_key if self._part is not None else b""
         with trio.CancelScope(shield=True):

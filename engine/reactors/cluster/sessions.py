@@ -109,6 +109,11 @@ class Sessions:
             self._last_warning = error.message
             return b""
 
+    def receipt(self) -> Heard:
+        """Return the answer to a heartbeat."""
+        period_s = self.period_s
+        return Heard(period_s - trio.current_time() % (period_s / BATCHES), self._manager.knows_of_fork)
+
     def orders(self, node_id: NodeID) -> Orders | None:
         """Return None for a node that is no longer part of the cluster."""
         manager = self._manager
@@ -252,8 +257,8 @@ class _Session:
             self._is_renewing = True
             self._nursery.start_soon(self._renew)
         if not (self._is_sending or report.leaving):  # Orders are an answer too.
-            self._is_sending, period_s = True, self._sessions.period_s
-            await self._frames.send(Heard(period_s - trio.current_time() % (period_s / BATCHES)))
+            self._is_sending = True
+            await self._frames.send(self._sessions.receipt())
             self._is_sending = False
             if self._was_updated:
                 self.update()

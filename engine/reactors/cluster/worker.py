@@ -11,7 +11,7 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.membership import SELF, MembershipState
 from engine.aggregates.values.cluster import NodeDescription
 from engine.bulkhead import run_forever
-from engine.peers.frames import Orders
+from engine.peers.frames import OLD_HISTORY, Orders
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.identity import NodeIdentity
@@ -40,8 +40,8 @@ class Worker:
 
     @property
     def trouble(self) -> str:
-        """Why the leader does not hear from this node; "" if it does."""
-        return self.agent.trouble
+        """A problem for users, such as why the leader does not hear from this node; "" if there is none."""
+        return OLD_HISTORY if self.agent.forked else self.agent.trouble
 
     def describe_again(self) -> None:
         """Report this node's description now."""

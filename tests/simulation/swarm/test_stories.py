@@ -14,6 +14,7 @@ import trio
 from engine.aggregates.cluster import ClusterForked
 from engine.aggregates.decider import Recorded
 from engine.aggregates.node import NodeWentDown, ReportNodeDown
+from engine.api.shapes.swarm import local_info
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
@@ -61,8 +62,8 @@ def events(host: Host) -> list[Recorded]:
     return log
 
 
-async def go_on_alone(host: Host) -> None:
-    await must(host, "POST", "/swarm/init", {**addresses(host), "ForceNewCluster": True})
+async def go_on_alone(host: Host, **options: object) -> None:
+    await must(host, "POST", "/swarm/init", {**addresses(host), "ForceNewCluster": True, **options})
 
 
 @given(3)
@@ -159,6 +160,47 @@ async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its
     assert (await configs(second), await configs(worker)) == (set(), {"new"})
 
 
+@given(3)
+async def test_a_majority_of_the_old_history_is_told_so_until_it_demotes_the_one_that_left(swarm: Swarm) -> None:
+    """SWM-22."""
+    alone, *others = swarm.hosts
+    info = local_info(alone.status, alone.manager.cluster, tuple(alone.manager.views.nodes))
+    assert len(info["RemoteManagers"]) == 3
+    await go_on_alone(alone)
+    await trio.sleep(10)
+    assert [host.status.error for host in swarm.hosts] == ["", OLD_HISTORY, OLD_HISTORY]
+    await swarm.set_role(alone.status.node_id, "worker", others[0])
+    await trio.sleep(5)
+    assert not any(host.status.error for host in others)
+
+
+@given(1)
+async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_given(swarm: Swarm) -> None:
+    """SWM-22."""
+    [only] = swarm.hosts
+    await only.peers.listen(only.address, 3000)
+    with pytest.raises(Refused, match="address already in use"):
+        await go_on_alone(only, ListenAddr=f"{only.address}:3000", AdvertiseAddr="")
+    assert not only.manager.history
+    await go_on_alone(only, AutoLockManagers=True)
+    await go_on_alone(only, Spec={"Orchestration": {"TaskHistoryRetentionLimit": 9}})
+    spec = only.manager.cluster.spec
+    assert (spec.task_history_limit, spec.snapshot_interval, bool(only.manager.identity.unlock_key)) == (9, 16, True)
+
+
+@given(1, others=1)
+async def test_a_manager_that_never_got_the_log_neither_answers_nor_goes_on_alone(swarm: Swarm) -> None:
+    first, new = swarm.hosts
+    token = (await must(first, "GET", "/swarm"))["JoinTokens"]["Manager"]
+    body = {**addresses(new), "AdvertiseAddr": "192.0.2.9", "RemoteAddrs": [first.address], "JoinToken": token}
+    with pytest.raises(Refused, match="Timeout was reached"):
+        await must(new, "POST", "/swarm/join", body)
+    with pytest.raises(Refused, match="is being prepared"):
+        await configs(new)
+    with pytest.raises(Refused, match="cannot go on alone"):
+        await go_on_alone(new)
+
+
 @given(1, others=1)
 async def test_a_backup_restores_the_swarm_as_it_was_at_a_position(swarm: Swarm) -> None:
     """WIN-13: the position is in the middle of a sealed segment."""
@@ -212,6 +254,8 @@ async def test_a_leader_with_a_full_disk_says_so_and_is_replaced(swarm: Swarm) -
         await create(other, "first")
     await create(other, "second")
     assert "no space left on device" in full.status.error
+    with pytest.raises(Refused, match=r"503 .*no space left on device"):
+        await create(full, "third")
     full.heal()
     await swarm.come_to_rest()
 
