@@ -27,6 +27,12 @@ KIB_PER_LIFE_MAX = 3.0
 of each) grow up to their limits."""
 
 
+@pytest.fixture(autouse=True)
+def one_copier(engine: Engine) -> None:
+    """Without a running container the copier would end, and its leaks with it."""
+    engine.cli("run", "-d", "busybox", "sleep", "9999")
+
+
 class Held:
     """The resources of an engine's processes."""
 

@@ -279,6 +279,18 @@ async def test_a_killed_copier_is_replaced_and_output_goes_on(port: RuntimeFixtu
     assert logged(launch) == "one\ntwo\n"
 
 
+async def test_the_copier_ends_without_work_and_returns_with_it(port: RuntimeFixture) -> None:
+    for word in ("one", "two"):
+        with trio.fail_after(DEADLINE_S):
+            while (await port.runtime._connection.request("hello"))["copier"]:  # noqa: ASYNC110 - another process
+                await trio.sleep(0.1)
+        launch = port.launch("echo", word)
+        await port.runtime.start(launch)
+        await port.exit_of(launch)
+        await port.runtime.drained(launch.container_id, 1)
+        assert logged(launch) == f"{word}\n"
+
+
 async def test_the_log_rotates_by_size_and_keeps_as_many_files_as_asked(port: RuntimeFixture) -> None:
     launch = port.launch("seq", "1", "2000", log={"max-size": "20k", "max-file": "3"})
     await port.runtime.start(launch)

@@ -18,8 +18,8 @@ from engine.api.shapes.log_lines import LogRenderer
 from engine.clock import SystemClock
 from engine.drivers.linux.inotify import watches
 from engine.drivers.linux.logs.reading import FileLogs
-from engine.drivers.linux.runtime.supervisor.logs import open_writer
 from engine.drivers.linux.runtime.supervisor.logs.files import open_log
+from engine.drivers.linux.runtime.supervisor.logs.writers import open_writer
 from engine.drivers.linux.runtime.supervisor.loop import Loop
 from engine.drivers.ports.logs import LogEntry, LogQuery
 

@@ -9,10 +9,10 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.drivers.linux.runtime.supervisor.logs import open_writer
 from engine.drivers.linux.runtime.supervisor.logs.files import open_log
 from engine.drivers.linux.runtime.supervisor.logs.json_file import Encoder, escape, timestamp
 from engine.drivers.linux.runtime.supervisor.logs.lines import PARTIAL_SIZE
+from engine.drivers.linux.runtime.supervisor.logs.writers import open_writer
 from engine.drivers.linux.runtime.supervisor.loop import Loop
 
 NOW = 1_700_000_000_120_000_000

@@ -23,7 +23,7 @@ from functools import partial
 
 from . import kernel, wire
 from .clients import BACKLOG_MAX, Client
-from .logs import open_writer
+from .logs.writers import open_writer
 from .loop import Loop
 from .pipes import READ_SIZE, Pipes, behind_a_thread
 
@@ -31,7 +31,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import NoReturn
 
-    from .logs import Writer
+    from .logs.writers import Writer
     from .plans import StreamPlan
 
 NAMES = {1: "stdout", 2: "stderr"}
@@ -39,6 +39,8 @@ GRACE_S = 2.0
 """How long the output of an ended process may stay open because a child of it holds it, as in moby."""
 LAST_READS = 64
 """More than a pipe holds. A child that never stops writing must not keep the loop for itself."""
+IDLE_S = 2.0
+"""After this time without work the copier offers to exit."""
 HUNG_TERMINAL_S = 0.1
 LOOK_AGAIN_S = 0.001
 """How often the copier checks a client that has not read the response headers, while there is output for it."""
@@ -79,6 +81,7 @@ class Copier:
         """Clients whose stream has ended. Their connection is closed when the supervisor sends `part`."""
         self._hung: dict[int, tuple[Stream, float]] = {}
         self._supervised = True
+        self._received = 0
 
     def run(self) -> NoReturn:
         kernel.keep_memory(16 << 20)
@@ -89,7 +92,14 @@ class Copier:
         while self._supervised or self._streams:
             self._loop.turn(self._patience())
             self._on_time()
+            if not self._streams:
+                self._loop.after(IDLE_S, self, self._offer_to_exit)
         os._exit(0)
+
+    def _offer_to_exit(self) -> None:
+        """A log that is being compressed has no stream any more, but a descriptor in the loop."""
+        if not (self._streams or self._clients or self._parting) and self._loop.handlers == 1:
+            self._tell("idle", self._received)
 
     # ---- the loop's plumbing
 
@@ -130,6 +140,7 @@ class Copier:
             for stream in list(self._streams.values()):
                 self._finish(stream)
             return
+        self._received += 1
         (verb, *arguments), fds = message
         getattr(self, "_heard_" + verb)(fds, *arguments)
 

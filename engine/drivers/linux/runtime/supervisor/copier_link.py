@@ -1,10 +1,12 @@
 """The supervisor's connection to the copier: starts it, sends messages without waiting, and replaces it after a crash.
 
 Owns: the open attachments, the processes whose output is still being copied, and requests that wait for that.
+A copier takes 5 MiB, so it exists only while there are streams. The first message starts it.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import socket
@@ -39,6 +41,9 @@ class CopierLink:
     ) -> None:
         self._loop, self._engines, self._is_live, self._is_kept = loop, engines, is_live, is_kept
         self.pid = 0
+        """0 while there is no copier."""
+        self._sent = 0
+        """The number of messages that this copier got."""
         self._sock: socket.socket | None = None
         self._outbox: list[tuple[object, tuple[int, ...]]] = []
         self._attachments: dict[int, tuple[Connection, str, str]] = {}
@@ -48,29 +53,37 @@ class CopierLink:
         self._drain_waits: list[tuple[tuple[str, str, int], Connection, int]] = []
         self._next_ident = 1
 
-    def start(self) -> None:
+    def _start(self) -> socket.socket:
+        """Raises OSError if processes or descriptors are short."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.pid = os.fork()
-        if self.pid == 0:
-            _become_copier(theirs)
-        theirs.close()
+        with theirs:
+            try:
+                self.pid = os.fork()
+            except OSError:
+                ours.close()
+                raise
+            if self.pid == 0:
+                _become_copier(theirs)
         ours.setblocking(False)
-        self._sock = ours
         self._loop.watch(ours.fileno(), self._on_ready)
+        return ours
+
+    def _disconnect(self) -> None:
+        assert self._sock is not None
+        self._loop.unwatch(self._sock.fileno())
+        self._sock.close()
+        self._sock, self.pid, self._sent = None, 0, 0
 
     def replace(self) -> None:
         """The copier died (possibly by the OOM killer): start another one with the kept descriptors. Data that the old
         one had read and not written is lost, and its clients are disconnected."""
-        assert self._sock is not None
-        self._loop.unwatch(self._sock.fileno())
-        self._sock.close()
+        self._disconnect()
         for _, fds in self._outbox:
             for fd in fds:
                 os.close(fd)
         self._outbox.clear()
         for ident in list(self._attachments):
             self._heard_end(ident, "gone", 0)
-        self.start()
         for process in list(self._undrained.values()):
             self.open(process)
             if not self._is_live(process):
@@ -108,7 +121,8 @@ class CopierLink:
 
     def abort(self, container: str, exec_id: str, run: int) -> None:
         """There will be no output: disconnect the clients that attached before the start."""
-        self._say(("abort", container, exec_id))
+        if self._attachments:
+            self._say(("abort", container, exec_id))
         if (container, exec_id, run) not in self._undrained:
             self._heard_drained(container, exec_id, run)
 
@@ -137,7 +151,11 @@ class CopierLink:
             self._flush()
 
     def _flush(self) -> None:
-        assert self._sock is not None
+        try:
+            self._sock = self._sock or self._start()
+        except OSError:
+            self._loop.after(AGAIN_S, self, self._flush)
+            return
         while self._outbox:
             message, fds = self._outbox[0]
             try:
@@ -150,6 +168,7 @@ class CopierLink:
             for fd in fds:
                 os.close(fd)
             del self._outbox[0]
+            self._sent += 1
         self._loop.want_write(self._sock.fileno(), False)
 
     # ---- messages from the copier
@@ -169,6 +188,13 @@ class CopierLink:
             return
         (verb, *arguments), _ = message
         getattr(self, "_heard_" + verb)(*arguments)
+
+    def _heard_idle(self, received: int) -> None:
+        """The copier has nothing to do. Let it exit, unless a message is on its way to it."""
+        if received == self._sent and not self._outbox:
+            self._disconnect()
+            gc.collect()
+            kernel.return_memory()
 
     def _heard_end(self, ident: int, reason: str, run: int) -> None:
         connection, container, exec_id = self._attachments.pop(ident, (None, "", ""))
@@ -211,6 +237,8 @@ def _become_copier(control: socket.socket) -> NoReturn:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         kernel.close_all_but({0, 1, 2, control.fileno()})
+        gc.freeze()  # a collected socket of the supervisor would close a descriptor of the copier
+        gc.enable()
         copier.Copier(control).run()
     finally:
         os._exit(1)

@@ -377,6 +377,12 @@ def keep_memory(size: int) -> None:
     _libc.mallopt(-1, 2 * size)
 
 
+def return_memory() -> None:
+    """Give the free pages of malloc back to the kernel. musl does that by itself."""
+    if hasattr(_libc, "malloc_trim"):
+        _libc.malloc_trim(0)
+
+
 def bpf(command: int, attributes: bytes) -> int:
     """Signals wait meanwhile, because the verifier gives up with EAGAIN if one is pending."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, range(1, 32))

@@ -36,6 +36,11 @@ class Loop:
         self._watched: dict[int, Watched] = {}
         self._due: dict[object, tuple[float, Callable[[], None]]] = {}
 
+    @property
+    def handlers(self) -> int:
+        """The number of watched descriptors and of deadlines."""
+        return len(self._watched) + len(self._due)
+
     def watch(self, fd: int, handler: Callable[[int], None], events: int = READ) -> None:
         self._watched[fd] = Watched(handler, events)
         self._epoll.register(fd, events)

@@ -66,7 +66,7 @@ class Supervisor:
     # ---- start and end
 
     def prepare(self) -> None:
-        """Do everything with an effect that is done once: folders, limits, signals, the copier."""
+        """Do everything with an effect that is done once: folders, limits, signals."""
         os.makedirs(self._settings.mountpoint, 0o700, exist_ok=True)
         os.makedirs(self._exec_root + "/groups", 0o700, exist_ok=True)
         for exit_ in self._journal.read():
@@ -78,7 +78,6 @@ class Supervisor:
         self._native.prepare()
         self._take_signals()
         self._engines.listen()
-        self._copier.start()
 
     def _take_signals(self) -> None:
         readable, writable = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)

@@ -11,8 +11,8 @@ import struct
 import termios
 
 from . import child
-from .logs import FILES, SERVERS
 from .logs.files import open_log
+from .logs.writers import FILES, SERVERS
 from .report import Report
 
 TYPE_CHECKING = False
