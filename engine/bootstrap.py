@@ -30,7 +30,7 @@ from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
 from engine.config import proxies, rootless
 from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split_host
-from engine.daemon import process, roots, systemd
+from engine.daemon import memory, process, roots, systemd
 from engine.daemon.engine import Engine
 from engine.daemon.host_reading import read_host_profile
 from engine.daemon.listeners import check_exposure, close_listeners, metrics_listeners, open_listeners
@@ -110,7 +110,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
             check_exposure(sockets, config)
             config = replace(config, storage_driver=await storage_driver(config.data_root, config.storage_driver))
             async with _engine(config, id_map) as engine:
-                process.settle_memory()
+                memory.settle()
                 await engine.until_booted()
                 try:
                     reload = partial(process.reload, engine, first, reread, tls)
@@ -145,7 +145,7 @@ async def _serve(
         run_forever(nursery, "network diagnostics", partial(_serve_diagnostics, engine))
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
-        run_forever(nursery, "huge pages", process.use_huge_pages)
+        run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
         await Bulkhead("signals").keep_up(partial(process.until_told_to_stop, signals, reload, config.exec_root))
         systemd.notify(systemd.STOPPING)

@@ -1,24 +1,19 @@
-"""The engine's process: its signals, and settings of its memory and interpreter."""
+"""The engine's process: its signals, and settings of its interpreter."""
 
 from __future__ import annotations
 
-import ctypes
-import gc
 import logging
 import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
-
-import trio
 
 from engine.api.operations import stack_dump
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import left_alone, log_level
+from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.errors import PortError
 
@@ -26,12 +21,7 @@ if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
 
 logger = logging.getLogger("ishmael")
-YOUNG_OBJECTS = 20_000
-"""The number of new objects between two garbage collections: about two megabytes, or ten requests."""
 PRESSED_MAX = 3
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-HUGE_PAGE_BYTES, MADV_COLLAPSE = 2 << 20, 25
-HUGE_PAGES_AFTER_S, HUGE_PAGES_EVERY_S = 1.0, 600.0
 
 
 def prepare_process() -> None:
@@ -39,49 +29,7 @@ def prepare_process() -> None:
     os.umask(0o022)
     # With shorter turns of the interpreter, a thread that decodes a log cannot block the event loop for 5 ms at a time.
     sys.setswitchinterval(0.001)
-    # Large blocks come from the heap, which keeps some free room. Otherwise each batch of a log and each piece of an
-    # upload would cause page faults.
-    libc = ctypes.CDLL(None)
-    libc.mallopt(M_MMAP_THRESHOLD, 1 << 26)
-    libc.mallopt(M_TRIM_THRESHOLD, 1 << 22)
-
-
-def settle_memory() -> None:
-    """Exclude everything that exists after recovery (modules, projections, folds) from garbage collection, because it
-    stays. This does not run a collection, which would delay waiting clients. A request creates thousands of small
-    objects with hardly any cycle, so young objects are collected rarely."""
-    gc.freeze()
-    gc.enable()
-    gc.set_threshold(YOUNG_OBJECTS, 20, 50)
-
-
-async def use_huge_pages() -> None:
-    """Move the interpreter's arenas to huge pages, once the first clients are served. A request touches objects all
-    over them, and waits less for the page tables then. Linux does this from 6.1 on; a refusal changes nothing."""
-    await trio.sleep(HUGE_PAGES_AFTER_S)
-    while True:
-        with suppress(OSError):
-            await trio.to_thread.run_sync(_collapse_full_pages)
-        await trio.sleep(HUGE_PAGES_EVERY_S)
-
-
-def _collapse_full_pages() -> None:
-    """Only ranges that are almost wholly in use are moved, so the process hardly grows. Free memory is returned
-    first, where the C library can."""
-    libc, size = ctypes.CDLL(None), ctypes.c_size_t(HUGE_PAGE_BYTES)
-    with suppress(AttributeError):
-        libc.malloc_trim(0)
-    if "[never]" in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
-        return
-    present = ctypes.create_string_buffer(HUGE_PAGE_BYTES // os.sysconf("SC_PAGESIZE"))
-    for span, rights, _, _, inode, *_ in map(bytes.split, Path("/proc/self/maps").read_bytes().splitlines()):
-        if (rights, inode) != (b"rw-p", b"0"):
-            continue
-        start, end = (int(address, 16) for address in span.split(b"-"))
-        for number in range(-(-start // HUGE_PAGE_BYTES), end // HUGE_PAGE_BYTES):
-            page = ctypes.c_void_p(number * HUGE_PAGE_BYTES)
-            if libc.mincore(page, size, present) == 0 and present.raw.count(0) < len(present) // 8:
-                libc.madvise(page, size, MADV_COLLAPSE)
+    memory.configure_heap()
 
 
 async def until_told_to_stop(

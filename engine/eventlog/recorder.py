@@ -31,7 +31,7 @@ from engine.eventlog import chain
 from engine.eventlog.archive import records, store
 from engine.eventlog.archive.segment import Row, SegmentError
 from engine.eventlog.archive.store import Archive, SegmentEntry
-from engine.eventlog.sqlite import make_room, translated
+from engine.eventlog.sqlite import SMALL_CACHE, make_room, translated
 
 _LOGGER = logging.getLogger("ishmael.log")
 BUSY_TIMEOUT_MS = 5000
@@ -102,6 +102,8 @@ class LogRecorder(SQLiteApplicationRecorder):
             self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_MS / 1000
         )
         self._stack.callback(connection.close)
+        connection.execute(SMALL_CACHE)
+        connection.execute("PRAGMA cache_spill=4096")  # a large commit still writes each page once
         return connection.cursor()
 
     def insert_events(

@@ -15,7 +15,10 @@ _FULL = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQ
 """SQLite's codes for a full disk: no space for a page, or for the index of the write-ahead log, which is created when a
 database is opened."""
 
-_PIECE = bytes(1 << 20)
+SMALL_CACHE = "PRAGMA cache_size=-96"
+"""For connections that stay open, in KiB. By default each keeps 2 MiB of pages, which the kernel has cached as well."""
+
+_PIECE = bytes(1 << 16)
 
 
 @contextlib.contextmanager

@@ -24,7 +24,7 @@ from engine.aggregates.values.sealed import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
 from engine.eventlog.aes_gcm import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
-from engine.eventlog.sqlite import create_private, translated
+from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 
 CACHED_KEYS_MAX = 4096
 STOCK = 32
@@ -215,6 +215,7 @@ class Vault:
             for pragma in ("journal_mode=WAL", "synchronous=FULL", "secure_delete=ON"):
                 connection.execute(f"PRAGMA {pragma}")
             connection.execute("CREATE TABLE IF NOT EXISTS keys (owner TEXT PRIMARY KEY, key BLOB NOT NULL)")
+            connection.execute(SMALL_CACHE)
             _check(connection)
         except BaseException:
             connection.close()

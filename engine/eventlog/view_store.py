@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from engine.eventlog.sqlite import SMALL_CACHE
 from engine.projections.base import Projection
 
 KEY_BYTES = 32
@@ -173,6 +174,7 @@ class ViewStore:
             # views.db can be rebuilt from the log, so commits need not wait for the disk.
             connection.execute("PRAGMA journal_mode=WAL")
             connection.execute("PRAGMA synchronous=OFF")
+            connection.execute(SMALL_CACHE)
         except BaseException:
             connection.close()
             raise

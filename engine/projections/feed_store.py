@@ -156,6 +156,7 @@ class FeedStore:
             # The file can be rebuilt from the log, so writes need not wait for the disk.
             connection.execute("PRAGMA journal_mode=WAL")
             connection.execute("PRAGMA synchronous=OFF")
+            connection.execute("PRAGMA cache_size=-96")  # KiB; the kernel has the pages as well
             connection.executescript(_SCHEMA)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):

@@ -55,10 +55,18 @@ class Nftables:
         failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
         output = self._library.nft_ctx_get_output_buffer(self._context) or b""
         errors = self._library.nft_ctx_get_error_buffer(self._context) or b""
+        self._empty_cache()
         if failed:
             raise PortError("nft", f"nftables refused the rules: {errors.decode(errors='replace').strip()}")
         text: str = output.decode(errors="replace")
         return text
+
+    def _empty_cache(self) -> None:
+        """The library keeps 0.6 MiB for each table that it has read. It has no call to free that, but does so after an
+        error. A new context for each command would be slower, because closing its socket waits for the kernel."""
+        self._library.nft_run_cmd_from_buffer(self._context, b"}")
+        self._library.nft_ctx_get_output_buffer(self._context)
+        self._library.nft_ctx_get_error_buffer(self._context)
 
 
 def _load() -> ctypes.CDLL:
