@@ -132,7 +132,12 @@ docs: setup
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
 	$(BIN)/python -m tests.support.rows
 
-setup: $(SYSTEM) $(SETUP) $(RUNNER).bin
+setup: $(SYSTEM) $(SETUP) $(RUNNER).bin $(VENV)/.packed
+
+# For a faster and smaller engine (docs/decisions/0032-a-code-pack.md).
+$(VENV)/.packed: $(SETUP) $(shell find engine -name '*.py')
+	@$(BIN)/python -m engine pack-code
+	@touch $@
 
 # Optional: without it, the interpreter makes the first steps of containers (docs/design/runtime.md).
 $(RUNNER).bin: $(RUNNER).c

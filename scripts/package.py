@@ -118,7 +118,10 @@ def _compile(tree: Path, python: str) -> None:
     interpreter = sys.executable if python == OWN_PYTHON else shutil.which(f"python{python}")
     arguments = ["-m", "compileall", "-q", "-s", str(tree), "-p", "/", str(tree / "usr" / HOME)]
     # pyenv has every version on PATH, but runs only the chosen one.
-    if interpreter and not subprocess.call([interpreter, *arguments], env=os.environ | {"PYENV_VERSION": python}):
+    environment = os.environ | {"PYENV_VERSION": python}
+    if interpreter and not subprocess.call([interpreter, *arguments], env=environment):
+        packages = tree / "usr" / HOME / f"lib/python{python}/site-packages"
+        subprocess.run([interpreter, "-ES", "-m", "engine", "pack-code"], cwd=packages, env=environment, check=True)
         (tree / "usr" / HOME / "compiled").touch()
     else:
         print(f"No python{python} has compiled the package, so each installation will.", file=sys.stderr)
@@ -134,6 +137,7 @@ def install(scratch: Path, prefix: str, destination: str) -> None:
     new.parent.mkdir(parents=True, exist_ok=True)
     shutil.move(tree / HOME, new)
     subprocess.run([sys.executable, "-m", "compileall", "-q", "-d", f"{prefix}/{HOME}", new], check=True)
+    subprocess.run([new / "bin/python", "-I", "-m", "engine", "pack-code"], check=True)
     if upgrade := home.exists():
         if not destination and subprocess.call([new / "bin/python", "-I", "-m", "engine", "dry-run"]):
             shutil.rmtree(new)

@@ -1,7 +1,8 @@
 """Imports at first use what most engines never use.
 
-Quart imports templates, a test client, a development server and a second event loop's server, which together take a
-tenth of a second and 7 MiB at each start. HTTP/2, DNS, D-Bus and tracked flows are needed only on some hosts.
+Quart imports templates, sessions, a command line, a test client and a second event loop with its server, which together
+take a sixth of a second and 12 MiB at each start. TLS, HTTP/2, DNS, D-Bus and tracked flows are needed only on some
+hosts.
 
 While the engine is imported, these modules are replaced by stand-ins that import them when they are needed.
 Python 3.15 can do this itself (PEP 810).
@@ -10,49 +11,95 @@ Python 3.15 can do this itself (PEP 810).
 from __future__ import annotations
 
 import importlib
+import inspect
 import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 _compile = re.compile
 _TEMPLATES = "render_template render_template_string stream_template stream_template_string Environment"
 RARELY_USED = {
+    # Parts of the engine, and their libraries
     "engine.api.http.http2": "Http2Requests",
     "engine.http2.connection": "ByteStream Stream",
+    "engine.build.keys": "Selection",
+    "engine.build.operations": "",
+    "engine.build.wire": "decode",
+    "engine.aggregates.values.instructions": "apply_instructions",
     "engine.drivers.linux.runtime.systemd": "",
+    "engine.drivers.linux.network.dns_redirect": "redirect",
+    "engine.drivers.linux.runtime.supervisor.logs.local": "",
+    "engine.drivers.linux.tls_socket": "TlsSocket",
+    "engine.drivers.linux.user_namespaces": "",
     "pyroute2.netlink.nfnetlink.nfctsocket": "",
+    "pyroute2.netlink.nlsocket": "",
     "pyroute2.netlink.rt_files": "NlProtosFile",
-    "multiprocessing": "Pipe Process Queue",
+    "msgspec._json_schema": "schema schema_components",
     "trio._dtls": "DTLSChannel DTLSChannelStatistics DTLSEndpoint",
+    "trio._core._unbounded_queue": "UnboundedQueue UnboundedQueueStatistics",
+    "trio._path": "Path PosixPath WindowsPath",
+    "sortedcontainers.sortedset": "SortedSet",
+    **dict.fromkeys(("dnslib", "h2.events", "idna", "msgspec.inspect"), ""),
+    # What a web site needs, and an API does not
     "aiofiles": "open",
     "aiofiles.base": "AiofilesContextManager",
     "aiofiles.threadpool.binary": "AsyncBufferedIOBase",
-    "quart_trio.testing": "TrioClient TrioTestApp",
-    "flask.cli": "AppGroup",
+    "flask.json.tag": "",
     "flask.templating": f"{_TEMPLATES} DispatchingJinjaLoader _default_template_ctx_processor",
     "quart.templating": f"{_TEMPLATES} _default_template_ctx_processor",
+    "itsdangerous": "BadSignature URLSafeTimedSerializer",
     "jinja2": "BaseLoader FileSystemLoader Template",
-    "http.cookiejar": "CookieJar",
-    "hypercorn.asyncio": "serve",
-    "hypercorn.trio.run": "worker_serve",
-    "hypercorn.protocol.h2": "H2Protocol",
-    "hypercorn.protocol.ws_stream": "WSStream",
-    "werkzeug.serving": "run_simple is_running_from_reloader",
-    "werkzeug.test": "Client",
+    "markupsafe": "escape Markup",
+    "werkzeug.datastructures.accept": "Accept CharsetAccept LanguageAccept MIMEAccept",
+    "werkzeug.datastructures.auth": "Authorization WWWAuthenticate",
+    "werkzeug.datastructures.cache_control": "RequestCacheControl ResponseCacheControl",
+    "werkzeug.datastructures.csp": "ContentSecurityPolicy",
+    "werkzeug.datastructures.range": "ContentRange IfRange Range",
     "werkzeug.formparser": "default_stream_factory FormDataParser",
     "werkzeug.sansio.multipart": "Data Epilogue Field File MultipartDecoder MultipartEncoder NeedData Preamble",
+    # Other ways to run or test an application
+    "click": "",
+    "flask.blueprints": "Blueprint",
+    "flask.cli": "AppGroup",
+    "flask.wrappers": "Request Response",
+    "hypercorn.asyncio": "serve",
+    "hypercorn.protocol.h2": "H2Protocol",
+    "hypercorn.protocol.ws_stream": "WSStream",
+    "hypercorn.trio.run": "worker_serve",
+    "quart.cli": "",
+    "quart.testing": "make_test_body_with_headers make_test_headers_path_and_query_string make_test_scope no_op_push "
+    "QuartClient QuartCliRunner sentinel TestApp",
+    "quart_trio.testing": "TrioClient TrioTestApp",
+    "werkzeug.serving": "run_simple is_running_from_reloader",
+    "werkzeug.test": "Client",
+    "werkzeug.wrappers.request": "Request",
+    "werkzeug.wsgi": "wrap_file _RangeWrapper ClosingIterator get_current_url get_host",
+    # The standard library
+    "asyncio": "Event Lock",
+    "http.cookiejar": "CookieJar",
     "importlib.metadata": "version entry_points",
-    "multiprocessing.synchronize": "Event",
-    "h2.events": "",
-    **dict.fromkeys(("code", "difflib", "dnslib", "idna", "mimetypes", "pdb", "tomllib"), ""),
-    "pprint": "pformat",
     "logging.config": "dictConfig fileConfig",
+    "multiprocessing": "Pipe Process Queue",
+    "multiprocessing.synchronize": "Event",
+    "pprint": "pformat",
+    "ssl": "create_default_context OP_NO_COMPRESSION Purpose SSLContext TLSVersion VerifyFlags VerifyMode",
     "urllib.request": "Request",
+    "wsgiref.handlers": "format_date_time",
+    **dict.fromkeys(("bz2", "code", "difflib", "email.utils", "gzip", "lzma", "mimetypes", "pdb", "tempfile"), ""),
+    **dict.fromkeys(("pkgutil", "tomllib"), ""),
 }
-"""By module, the functions and classes that others import from it only to call them. Any other name imports it."""
+"""By module, the names that others import from it only to call them, or in code that the engine never runs. Any other
+name imports the module."""
+SUBSTITUTES: Mapping[str, Mapping[str, object]] = {
+    "asyncio": {"iscoroutinefunction": inspect.iscoroutinefunction},  # Quart's own choice from Python 3.12 on
+    "flask.json.tag": {"TaggedJSONSerializer": object},  # the API has no sessions
+    "pyroute2.netlink.nlsocket": {"AsyncNetlinkSocket": object, "NetlinkSocket": object},  # decision 16
+    "quart.cli": {"AppGroup": lambda: SimpleNamespace(commands={})},  # no blueprint has commands
+}
+"""Names that a library uses at once, for a feature that the engine does not have."""
 
 
 @contextmanager
@@ -60,16 +107,21 @@ def postponing(modules: Mapping[str, str] = RARELY_USED) -> Iterator[None]:
     """Let imports inside the block get stand-ins for these modules. Later imports get the real ones. Patterns that are
     made inside the block are compiled at their first use; there are some hundreds, and a start uses few."""
     vars(re)["compile"] = _LatePattern
-    for module, names in modules.items():
-        if module not in sys.modules:
-            stand_in = sys.modules[module] = _LateModule(module)
-            vars(stand_in).update({name: _LateName(name, (), {"origin": module}) for name in names.split()})
+    stand_ins = {module: _LateModule(module) for module in modules if module not in sys.modules}
+    for module, stand_in in stand_ins.items():
+        late = {name: _LateName(name, (), {"origin": module}) for name in modules[module].split()}
+        stand_in.offered = {**late, **SUBSTITUTES.get(module, {})}
+    sys.modules.update(stand_ins)
     try:
         yield
     finally:
         vars(re)["compile"] = _compile
-        for module in modules:
+        for module, stand_in in stand_ins.items():
+            stand_in.offered = {}
             _withdraw(module)
+            package, _, name = module.rpartition(".")
+            if package in sys.modules:  # `import email.utils` expects that
+                vars(sys.modules[package]).setdefault(name, stand_in)
 
 
 def _withdraw(module: str) -> None:
@@ -95,10 +147,13 @@ class _LatePattern:
 
 
 class _LateModule(ModuleType):
+    offered: Mapping[str, object] = {}
+    """Empty after the block, so that `module.name` is always the real object in a running engine."""
+
     def __getattr__(self, name: str) -> object:
         if name.startswith("__"):
             raise AttributeError(name)
-        return _real(self.__name__, name)
+        return self.offered[name] if name in self.offered else _real(self.__name__, name)
 
 
 class _LateName(type):

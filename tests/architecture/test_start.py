@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
 
@@ -38,3 +39,30 @@ from engine.api.http.versions import _NUMBER
 print(_NUMBER.fullmatch("1.53")[2], re.sub(_NUMBER, "x", "v1.53"), type(re.compile("")).__name__)
 """
     assert after_the_start(code).split() == ["42", "/run/systemd/private", "/boats/pequod", "53", "vx", "Pattern"]
+
+
+def test_a_postponed_module_has_only_real_objects_afterwards() -> None:
+    code = """
+import werkzeug.http
+from engine.drivers.linux.peers import ssl
+print(ssl.TLSVersion.TLSv1_3.name, ssl.SSLContext is sys.modules["ssl"].SSLContext, werkzeug.http.http_date(0)[:3])
+"""
+    assert after_the_start(code).split() == ["TLSv1_3", "True", "Thu"]
+
+
+def test_the_engine_only_calls_its_stand_ins() -> None:
+    """A stand-in has no attributes, and does not work in `except`."""
+    code = """
+for name, module in sys.modules.items():
+    late = [key for key, value in vars(module).items() if type(value).__name__ == "_LateName"]
+    if late and name.startswith("engine."):
+        print(module.__file__, *late, sep=",")
+"""
+    for file, *late in (line.split(",") for line in after_the_start(code).splitlines()):
+        nodes = list(ast.walk(ast.parse((ROOT / file).read_text())))
+        hints = [each.annotation for each in nodes if isinstance(each, ast.arg | ast.AnnAssign)]
+        hints += [getattr(each, "returns", None) for each in nodes]
+        harmless = {part for hint in hints if hint for part in ast.walk(hint)}
+        harmless |= {each.func for each in nodes if isinstance(each, ast.Call)}
+        used = [each.id for each in nodes if isinstance(each, ast.Name) and each.id in late and each not in harmless]
+        assert not used, file

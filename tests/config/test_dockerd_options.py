@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from engine.__main__ import main
 from engine.config import options
 from engine.config.daemon import ConfigError, RuntimeConfig
 from engine.config.options import LEGACY_KEYS, OPTIONS
+from engine.daemon.command import main
 from scripts.reference.config import config_page
 from tests.config.test_config import load
 from tests.support.engine import Engine, running_engine

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.__main__ import main
+from engine.daemon.command import main
 
 
 def help_of(capsys: pytest.CaptureFixture[str], *words: str) -> str:

@@ -108,7 +108,7 @@ class EngineApp(QuartTrio):
         if request is None:
             return None
         method = cast(EngineRequest, request).method
-        return self.url_map.bind("localhost", path_info=request.path, default_method=method)
+        return MapAdapter(self.url_map, "localhost", "/", "", "http", request.path, method)
 
     async def asgi_app(self, scope: Any, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         """Move the version from the path to the request's state, and add the request's correlation id for the log."""

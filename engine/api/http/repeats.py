@@ -11,7 +11,6 @@ import functools
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from email.utils import formatdate
 from typing import NamedTuple
 
 from quart import Response
@@ -96,4 +95,5 @@ def http_date() -> bytes:
 
 @functools.lru_cache(maxsize=1)
 def _date(second: int) -> bytes:
-    return formatdate(second, usegmt=True).encode()
+    """RFC 9110, 5.6.7. The names are English, because the engine never sets a locale for times."""
+    return time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(second)).encode()

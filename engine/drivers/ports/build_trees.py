@@ -9,15 +9,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from engine.aggregates.values.ids import ChainID, Digest
-from engine.build.keys import Selection
-from engine.build.operations import FileAction, Stat
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
+
+if TYPE_CHECKING:
+    from engine.build.keys import Selection
+    from engine.build.operations import FileAction, Stat
 
 Part = str
 """An image layer's ChainID, or the id (64 hex digits) of what a step wrote."""

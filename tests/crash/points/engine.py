@@ -49,14 +49,6 @@ class Pointed:
         return pointed
 
 
-class Elsewhere:
-    """Replaces `importlib.resources`, where the engine looks for the supervisor's program."""
-
-    @staticmethod
-    def files(package: str) -> Path:
-        return Path(__file__).parent
-
-
 def with_points(control: Control) -> None:
     made, insert = bootstrap._drivers, LogRecorder.insert_events
 
@@ -73,4 +65,4 @@ def with_points(control: Control) -> None:
 
     bootstrap._drivers = drivers
     LogRecorder.insert_events = insert_events  # type: ignore[method-assign]
-    connection.package_data = Elsewhere  # type: ignore[misc, assignment]
+    connection.SCRIPT = str(Path(__file__).with_name("supervisor") / "__main__.py")

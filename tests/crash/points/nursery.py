@@ -77,7 +77,7 @@ class Nursery:
 
 def serve(all_asked: IO[str]) -> None:
     """Serve until the input ends. The kernel reaps exited engines."""
-    from engine.__main__ import main  # here, because the test's end does not need it
+    from engine.daemon.command import main  # here, because the test's end does not need it
     from tests.crash.points.control import VARIABLE, Control
     from tests.crash.points.engine import with_points
 

@@ -16,7 +16,6 @@ import struct
 import subprocess
 import sys
 from collections.abc import Callable
-from importlib import resources as package_data
 from typing import Any
 
 import trio
@@ -26,6 +25,7 @@ from engine.errors import Fault, PortError
 
 _logger = logging.getLogger(__name__)
 
+SCRIPT = f"{os.path.dirname(__file__)}/supervisor/__main__.py"
 CONNECT_DEADLINE_S = 60.0
 """A supervisor normally starts in 50 ms, but an emulated or overloaded machine can take a thousand times as long."""
 AGAIN_S = 0.1
@@ -135,8 +135,7 @@ class Connection:
     async def _start(self) -> None:
         """Start a supervisor. Returns when it listens. The interpreter loads few modules (-S -E -I), because a small
         process forks fast."""
-        script = str(package_data.files("engine.drivers.linux.runtime") / "supervisor" / "__main__.py")
-        command = [sys.executable, "-S", "-E", "-I", script, self._exec_root, self._data_root]
+        command = [sys.executable, "-S", "-E", "-I", SCRIPT, self._exec_root, self._data_root]
         interpreter = kernel.open_read_only(os.fsencode(sys.executable))
         try:
             done = await trio.run_process(

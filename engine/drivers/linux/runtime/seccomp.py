@@ -15,7 +15,7 @@ import functools
 import json
 import struct
 from collections.abc import Iterable, Mapping, Sequence
-from importlib import resources as package_data
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -69,13 +69,12 @@ def default_profile() -> dict[str, Any]:
     return json.loads(_data("seccomp-default.json"))  # type: ignore[no-any-return]  # a JSON object by construction
 
 
-@functools.cache
 def _tables() -> dict[str, dict[str, int]]:
     return json.loads(_data("syscalls.json"))  # type: ignore[no-any-return]  # a JSON object by construction
 
 
 def _data(name: str) -> bytes:
-    return (package_data.files("engine.drivers.linux.runtime") / "data" / name).read_bytes()
+    return (Path(__file__).parent / "data" / name).read_bytes()
 
 
 class Filter(msgspec.Struct, frozen=True):
@@ -127,13 +126,14 @@ def compile_filter(seccomp: Mapping[str, Any], machine: str) -> bytes:
         names.insert(0, NATIVE[machine])
     merged: dict[int, dict[int, _Target]] = {}
     edges: dict[int, dict[int, int]] = {}
+    tables = _tables()
     for name in names:
-        if name not in AUDIT or name not in _tables():
+        if name not in AUDIT or name not in tables:
             raise ValueError(f"seccomp: unsupported architecture {name}")
         # x32 has the same audit number as x86_64, and bit 30 set in its call numbers.
-        merged.setdefault(AUDIT[name], {}).update(_table(seccomp, _tables()[name], default))
+        merged.setdefault(AUDIT[name], {}).update(_table(seccomp, tables[name], default))
         if seccomp["defaultAction"] not in PERMISSIVE:
-            edges.setdefault(AUDIT[name], {}).update(_edges(seccomp, name, default))
+            edges.setdefault(AUDIT[name], {}).update(_edges(seccomp, name, tables[name], default))
     program: list[Instruction] = [(LOAD, 0, 0, 4)]
     for audit, table in merged.items():
         block = [(LOAD, 0, 0, 0), *_compile_table(table, default, edges.get(audit, {}))]
@@ -180,11 +180,10 @@ def _table(seccomp: Mapping[str, Any], numbers: Mapping[str, int], default: int)
     return table
 
 
-def _edges(seccomp: Mapping[str, Any], architecture: str, default: int) -> dict[int, int]:
+def _edges(seccomp: Mapping[str, Any], architecture: str, numbers: Mapping[str, int], default: int) -> dict[int, int]:
     """Return the actions of calls without a rule, by the number from which they apply. Calls that are newer than all
     those in the profile return ENOSYS, so that programs try an older call; with EPERM they would fail. Source: runc
     libcontainer/seccomp/patchbpf."""
-    numbers = _tables()[architecture]
     known = [numbers[name] for call in seccomp.get("syscalls") or () for name in call["names"] if name in numbers]
     first = X32_FIRST if architecture == "SCMP_ARCH_X32" else 0
     return {first: default, max(known) + 1: NO_SUCH_CALL} if known else {}

@@ -29,8 +29,8 @@ import trio
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
+from engine.build import operations
 from engine.build.keys import Selection
-from engine.build.operations import Copy, FileAction, MakeDirectory, Stat
 from engine.build.wire import decode
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
@@ -150,12 +150,14 @@ class LinuxBuildTrees:
     async def _make_cache(self, name: str, directory: str, tree: Tree, selector: str) -> None:
         """Two may want the same at once: the first to be ready is taken."""
         making = hashlib.sha256(os.urandom(32)).hexdigest()
-        action = FileAction(input=-1, mkdir=MakeDirectory(path="/cache", mode=0o755, timestamp=-1))
+        action = operations.FileAction(
+            input=-1, mkdir=operations.MakeDirectory(path="/cache", mode=0o755, timestamp=-1)
+        )
         if tree:
-            everything = Copy(
+            everything = operations.Copy(
                 src=selector or "/", dest="/cache", mode=-1, timestamp=-1, create_dest=True, follow_symlink=True
             )
-            action = FileAction(input=-1, copy=everything)
+            action = operations.FileAction(input=-1, copy=everything)
         self._unlisted.add(making)
         try:
             await self.edit(making, (), [action], [tree])
@@ -194,7 +196,9 @@ class LinuxBuildTrees:
         if part in self._secret_directories:
             shutil.rmtree(self._secret_directories.pop(part), ignore_errors=True)
 
-    async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
+    async def edit(
+        self, part: Part, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
+    ) -> None:
         lowers = self.directories(below)
         async with self._making(part, lowers) as directory:
             given = {
@@ -303,9 +307,9 @@ class LinuxBuildTrees:
         finally:
             self._places.discard(directory)
 
-    async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
+    async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
         given = {"lowers": self.directories(tree), "path": path, "inside": inside, "pattern": pattern}
-        entries = (decode(base64.b64decode(one), Stat) for one in await self._run("list_entries", given))
+        entries = (decode(base64.b64decode(one), operations.Stat) for one in await self._run("list_entries", given))
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
     async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
@@ -472,7 +476,7 @@ def _root_of(lowers: Sequence[str]) -> tuple[int, int, int]:
     return stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid
 
 
-def _described(action: FileAction) -> dict[str, Any]:
+def _described(action: operations.FileAction) -> dict[str, Any]:
     """Convert an action for the worker: the fields of its kind, with the kind's name and its source."""
     for kind in ("copy", "mkfile", "mkdir", "rm", "symlink"):
         one = getattr(action, kind)

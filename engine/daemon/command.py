@@ -1,0 +1,136 @@
+"""The command `ishmaeld`: makes a DaemonConfig from flags and file, then runs the engine under trio.
+
+bootstrap.py runs the engine. This module prints the reason if the start fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import logging
+import shutil  # noqa: F401 - argparse would import it later, together with bz2 and lzma
+import sys
+import typing
+from collections.abc import Callable, Sequence
+
+from engine.api.http.versions import ENGINE_VERSION
+from engine.config import options
+from engine.config.daemon import ConfigError, DaemonConfig
+from engine.config.reload import log_level
+from engine.daemon.code_pack import packed
+from engine.daemon.late_imports import postponing
+from engine.daemon.pidfile import pidfile
+from engine.daemon.reexec import reexec_if_rootless
+from engine.printable import JsonFormatter, LineFormatter, printable
+
+logger = logging.getLogger("ishmael")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Return the exit status: 0, or 1 with the reason on standard error."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if arguments and arguments[0] == "doctor":
+        from engine.daemon import doctor  # imported late: the engine's start does not need it
+
+        return doctor.main(arguments[1:])
+    if arguments and arguments[0] == "erase":
+        from engine.daemon import erase_keys  # imported late: the engine's start does not need it
+
+        return erase_keys.main(arguments[1:])
+    if arguments and arguments[0] in ("dry-run", "teardown", "import-docker", "restore"):
+        return _maintain(arguments[0], list(arguments[1:]))
+    if arguments and arguments[0] == "pack-code":
+        return _pack_code(arguments[1:])
+    given = options.parser().parse_args(arguments)
+    if given.version:
+        print(f"Ishmael version {ENGINE_VERSION}")
+        return 0
+    try:
+        config = options.load(given)
+        if given.validate:
+            _check_rules(config)
+        else:
+            reexec_if_rootless(config)
+    except ConfigError as error:
+        print(printable(str(error)), file=sys.stderr)
+        return 1
+    if given.validate:
+        print("configuration OK")
+        return 0
+    configure_logging(config)
+    for note in options.notes(given):
+        logger.info(note)
+    try:
+        with pidfile(config.pidfile):
+            return start(config, options.rereader(given))
+    except ConfigError as error:
+        print(printable(str(error)), file=sys.stderr)
+        return 1
+
+
+def _maintain(command: str, arguments: list[str]) -> int:
+    from engine.daemon import maintenance_options  # imported late: the engine's start does not need it
+
+    given = maintenance_options.parser(command).parse_args(arguments)
+    try:
+        reexec_if_rootless(config := options.load(given))
+        from engine.daemon import maintenance
+
+        if command == "dry-run":
+            _check_rules(config)
+        maintenance.run(command, given, config)
+    except (ConfigError, OSError) as error:
+        print(printable(str(error)), file=sys.stderr)
+        return 1
+    return 0
+
+
+def _pack_code(arguments: Sequence[str]) -> int:
+    from engine.daemon.code_packer import write_pack
+
+    description = "Write the file from which this installation starts faster and smaller. Needed after `pip install`."
+    argparse.ArgumentParser("ishmaeld pack-code", description=description).parse_args(arguments)
+    with postponing():
+        from engine import bootstrap  # noqa: F401 - with all that a start imports
+
+    try:
+        write_pack(list(sys.modules.values()))
+    except OSError as error:
+        print(f"cannot write the code pack: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+def _check_rules(config: DaemonConfig) -> None:
+    """A start checks them when it has made its routes. Raises ConfigError."""
+    if config.authorization_rules:
+        from engine.api.authorization.gate import check_rules
+        from engine.api.outline import outline
+
+        check_rules(outline(), config.authorization_rules)
+
+
+def configure_logging(config: DaemonConfig) -> None:
+    """Log one line per record to standard error, where a service manager expects it."""
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(JsonFormatter() if config.log_format == "json" else LineFormatter())
+    logging.basicConfig(level=log_level(config), handlers=[handler])
+    # At level INFO these libraries log URLs and headers, which may contain tokens.
+    for library in ("httpx", "httpcore"):
+        logging.getLogger(library).setLevel(logging.WARNING)
+
+
+def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
+    """Run the engine until it is stopped. reread: reads the configuration again with the same flags."""
+    # Imported modules and recovered state stay in memory, so collecting garbage now would waste time. bootstrap enables
+    # it again.
+    gc.disable()
+    with packed(), postponing():
+        import trio  # imported late: --version and --validate need neither trio nor the engine
+
+        gc.collect(0)  # attrs has replaced each of trio's classes, and the next modules reuse their megabyte
+        from engine import bootstrap
+
+    typing.clear_overloads()  # kept only for introspection
+    trio.run(bootstrap.run, config, reread)
+    return 0

@@ -1,0 +1,77 @@
+"""The code pack changes nothing but documentation, and never hides a change of the source."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import traceback
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from engine.daemon.code_pack import packed
+from engine.daemon.code_packer import write_pack
+
+SOURCE = f'''"""Documented."""
+import functools
+
+@functools.singledispatch
+def weigh(whale: object) -> str:
+    """Documented."""
+    {chr(10) * 200}
+    assert whale is None, "not a whale"
+
+@weigh.register
+def _(whale: int) -> str:
+    return "heavy"
+'''
+
+
+def imported(pack: Path) -> ModuleType:
+    try:
+        with packed(str(pack)):
+            return importlib.import_module("pequod.hold")
+    finally:
+        sys.modules.pop("pequod", None)
+        sys.modules.pop("pequod.hold", None)
+
+
+@pytest.fixture
+def pack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A package that was packed in one folder and moved to another."""
+    (package := tmp_path / "built/pequod").mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "hold.py").write_text(SOURCE)
+    monkeypatch.syspath_prepend(package.parent)
+    write_pack([importlib.import_module("pequod"), imported(tmp_path / "none")], str(tmp_path / "pack"))
+    monkeypatch.syspath_prepend(package.parent.rename(tmp_path / "installed"))
+    return tmp_path / "pack"
+
+
+def test_packed_code_works_and_has_tracebacks(pack: Path) -> None:
+    hold = imported(pack)
+    assert "Documented" not in f"{hold.__doc__}{hold.weigh.__doc__}"
+    assert hold.weigh(1) == "heavy"
+    with pytest.raises(AssertionError) as failure:
+        hold.weigh("cod")
+    last = traceback.extract_tb(failure.tb)[-1]
+    assert last.filename == hold.__file__ == f"{pack.parent}/installed/pequod/hold.py"
+    assert (last.line, last.colno) == ('assert whale is None, "not a whale"', None)
+
+
+def test_a_changed_or_deleted_source_wins(pack: Path) -> None:
+    (source := pack.parent / "installed/pequod/hold.py").write_text(SOURCE.replace("heavy", "heavier"))
+    assert imported(pack).weigh(1) == "heavier"
+    source.unlink()
+    importlib.invalidate_caches()
+    with pytest.raises(ModuleNotFoundError):
+        imported(pack)
+
+
+def test_a_pack_that_was_cut_or_zeroed_is_ignored(pack: Path) -> None:
+    whole = pack.read_bytes()
+    for size in range(0, len(whole), 7):
+        for damaged in (whole[:size], bytes(size)):
+            pack.write_bytes(damaged)
+            assert imported(pack).weigh(1) == "heavy"
