@@ -91,7 +91,10 @@ def _verify(arguments: argparse.Namespace) -> int:
     if arguments.against is not None:
         other = logs.file_of(arguments.against)
         copies.append(logs.swarm_log_beside(other) or other)
-    return max([*codes, *(_compare(arguments, copies[0], other) for other in copies[1:])])
+        if copies[-1].exists() and not (checked := _check(copies[-1], [])).whole:
+            codes.append(_tell(arguments, checked, copies[-1]))
+    whole = max(codes) == WHOLE
+    return max([*codes, *(_compare(arguments, copies[0], other, whole=whole) for other in copies[1:])])
 
 
 def _is_of_swarm(path: Path) -> bool:
@@ -100,8 +103,8 @@ def _is_of_swarm(path: Path) -> bool:
     return False
 
 
-def _compare(arguments: argparse.Namespace, path: Path, other: Path) -> int:
-    """Raises LogError."""
+def _compare(arguments: argparse.Namespace, path: Path, other: Path, *, whole: bool) -> int:
+    """Compare the chains. whole: all events match their chain. Raises LogError."""
     from replay.other_log import compare
 
     found = compare(path, other)
@@ -109,7 +112,8 @@ def _compare(arguments: argparse.Namespace, path: Path, other: Path) -> int:
         json.dump(plain(found), sys.stdout, indent=2)
         sys.stdout.write("\n")
     elif not found.position:
-        sys.stdout.write(f"both logs are the same up to @{found.compared}\n")
+        same = "both logs are the same" if whole else "apart from the damage, the logs have the same seals"
+        sys.stdout.write(f"{same} up to @{found.compared}\n")
     else:
         here, there = (printable(event) or "nothing" for event in (found.here, found.there))
         sys.stdout.write(

@@ -35,6 +35,10 @@ async def test_the_first_event_that_differs_is_named(
     assert main(["--log", one, "verify", "--against", other]) == 0
     assert "both logs are the same up to @" in capsys.readouterr().out
     with sqlite3.connect(tmp_path / "2/events.db") as connection:
+        connection.execute("UPDATE stored_events SET state=x'c0' WHERE rowid=3")
+    assert main(["--log", one, "verify", "--against", other]) == 1
+    assert "both logs are the same" not in capsys.readouterr().out
+    with sqlite3.connect(tmp_path / "2/events.db") as connection:
         leaves, first = connection.execute("SELECT leaves, first FROM chain WHERE last>=3 LIMIT 1").fetchone()
         connection.execute("UPDATE chain SET leaves=? WHERE first=?", (bytes(len(leaves)), first))
     assert main(["--log", one, "verify", "--against", other]) == 1
