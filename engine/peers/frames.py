@@ -181,6 +181,8 @@ class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
     history: str = ""
     retired: tuple[int, ...] = ()
     """The numbers of former managers."""
+    manager_ids: dict[str, str] = {}
+    """Their node ids, by the addresses in `managers`."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):

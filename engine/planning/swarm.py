@@ -75,7 +75,7 @@ class LocalState(enum.Enum):
 
 class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
     """This node's membership in a cluster. manages: whether it can answer requests about the cluster. managers: the
-    addresses of the managers that it knows."""
+    addresses of the managers that it knows. manager_ids: by address, once a leader has told them."""
 
     state: LocalState = LocalState.INACTIVE
     node_id: str = ""
@@ -84,6 +84,7 @@ class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
     manages: bool = False
     error: str = ""
     managers: tuple[str, ...] = ()
+    manager_ids: dict[str, str] = {}
 
 
 class AddressWishes(msgspec.Struct, frozen=True, kw_only=True):

@@ -261,7 +261,7 @@ def _spec(spec: ClusterSpec) -> dict[str, Any]:
 
 def local_info(status: SwarmStatus, state: ClusterState | None, nodes: Sequence[NodeState]) -> dict[str, Any]:
     """`Info.Swarm`. state, nodes: the cluster's, if this node is a manager."""
-    ids = {node.manager_address: node.id for node in nodes if node.peer}
+    ids = {node.manager_address: str(node.id) for node in nodes if node.peer} or status.manager_ids
     shape: dict[str, Any] = {
         "NodeID": status.node_id,
         "NodeAddr": status.address,

@@ -69,6 +69,8 @@ class Agent:
         self._leader = ""
         self._reported: tuple[str, ...] = ()
         """The managers in the last report."""
+        self.manager_ids: dict[str, str] = {}
+        """By address, from the last orders."""
         self.admitted = trio.Event()
         """Set when the first orders since the node's start have arrived."""
         self._leaving = trio.Event()
@@ -162,6 +164,7 @@ class Agent:
                 self._pause.cancel()
             self.trouble, self.ousted, self._period_s = "", False, orders.period_s
             self._tried_at.clear()
+            self.manager_ids = orders.manager_ids
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate, orders.retired)
             self.admitted.set()

@@ -157,6 +157,7 @@ class SwarmService:
             manages=bool(own.peer) and state is LocalState.ACTIVE,
             error=LOCKED if self._locked else self._error or (part.trouble if part is not None else ""),
             managers=own.managers or (own.addresses.advertise,),
+            manager_ids=part.agent.manager_ids if part is not None else {},
         )
 
     @property

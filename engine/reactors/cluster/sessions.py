@@ -46,7 +46,7 @@ class Sessions:
         self._manager = manager
         self._open: dict[_Session, None] = {}
         self._newest: dict[NodeID, _Session] = {}
-        self._addresses: tuple[int, tuple[str, ...]] = 0, ()
+        self._ids: tuple[int, dict[str, str]] = 0, {}
         self._heard: dict[NodeID, float] = {}
         self._known: dict[NodeID, tuple[str, ...]] = {}
         """By node, the managers that it has reported to know."""
@@ -122,24 +122,25 @@ class Sessions:
             return None
         return Orders(
             roots=state.trusted,
-            managers=self._manager_addresses(),
+            managers=tuple(self._manager_ids()),
+            manager_ids=self._manager_ids(),
             manager=manager.keys_for(node.peer),
             period_s=self.period_s,
             history=manager.history,
             retired=manager.retired,
         )
 
-    def _manager_addresses(self) -> tuple[str, ...]:
-        """Computed once for all sessions."""
+    def _manager_ids(self) -> dict[str, str]:
+        """Return them by address, in order. Computed once for all sessions."""
         nodes = self._manager.views.nodes
-        if self._addresses[0] != nodes.revision:
-            self._addresses = nodes.revision, tuple(sorted(each.manager_address for each in nodes if each.peer))
-        return self._addresses[1]
+        if self._ids[0] != nodes.revision:
+            self._ids = nodes.revision, dict(sorted((each.manager_address, each.id) for each in nodes if each.peer))
+        return self._ids[1]
 
     async def take(self, node_id: NodeID, report: Report) -> bool:
         """Return whether the session is over."""
         self._heard[node_id] = trio.current_time()
-        self._known[node_id] = tuple(each for each in self._manager_addresses() if each in report.managers)
+        self._known[node_id] = tuple(each for each in self._manager_ids() if each in report.managers)
         at = self._manager.now_ns()
         if not self._manager.log.node.may_decide:
             return True

@@ -369,3 +369,11 @@ async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager
         await cut_from_followers(lonely)
         assert served_by(leader) == {lonely.name}
         assert served_by(*followers) >= {host.name for host in workers}
+
+
+@given(1, 1)
+async def test_a_worker_knows_its_managers_by_id(swarm: Swarm) -> None:
+    """SWM-28."""
+    manager, worker = swarm.hosts
+    (known,) = local_info(worker.status, None, ())["RemoteManagers"]
+    assert known == {"NodeID": manager.status.node_id, "Addr": worker.status.managers[0]}
