@@ -12,6 +12,7 @@ Differences from hypercorn:
 
 from __future__ import annotations
 
+import functools
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -325,13 +326,11 @@ class EngineProtocol(H11Protocol):
         # RFC 9112, 6.3: what follows a doubtful request cannot be trusted
         if self._doubtful or self.context.terminated.is_set():
             fields.append((b"connection", b"close"))
-        # Capitalised as by Go, because scripts grep for that
-        headers = [(name.title(), value) for name, value in fields]
-        reason = _REASONS.get(event.status_code, b"")
-        head = self._encode(h11.Response(status_code=event.status_code, headers=headers, reason=reason))
+        response = _response(event.status_code, tuple(fields))
+        head = self._encode(response)
         if self._offered is not None and event.status_code == 200 and self.connection.their_state is h11.DONE:
             request, render, has_body = self._offered
-            self._repeats.learn(request, headers, render, has_body=has_body)
+            self._repeats.learn(request, response.headers.raw_items(), render, has_body=has_body)
         if any(name.lower() == b"content-length" for name, _ in event.headers):
             self._head = head
         else:
@@ -388,6 +387,13 @@ class EngineProtocol(H11Protocol):
         self.stream.send = _discard
         self.stream = None
         return bytes(self.connection.trailing_data[0])
+
+
+@functools.lru_cache(maxsize=16)
+def _response(status: int, fields: tuple[tuple[bytes, bytes], ...]) -> h11.Response:
+    """Cached, because h11 checks every field. Names are capitalised as by Go, because scripts grep for that."""
+    headers = [(name.title(), value) for name, value in fields]
+    return h11.Response(status_code=status, headers=headers, reason=_REASONS.get(status, b""))
 
 
 def origin_form(target: bytes) -> bytes:
