@@ -242,6 +242,7 @@ def test_with_the_supervisor_gone_its_containers_are_ended_and_reported_lost(eng
 
 def test_the_engine_outlives_that_starting_supervisors_are_killed_too(engine: Engine) -> None:
     """The kernel may do this when memory is short: one supervisor after the other is killed."""
+    engine.out("run", "--rm", "busybox", "true")  # an idle engine has no supervisor
     killed, deadline = set[int](), time.monotonic() + 1.5
     while time.monotonic() < deadline:
         killed |= set(engine.supervisors())

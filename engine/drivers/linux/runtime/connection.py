@@ -1,8 +1,8 @@
 """The engine's side of the supervisor's socket: sends requests, and any number of them can wait for replies.
 
-Owns: finding or starting the supervisor, matching replies to requests, passing on pushed messages. Does not know the
-requests' meaning. If the connection is lost, waiting requests fail with a retriable PortError, and `open` makes a new
-one.
+Owns: finding, starting and dismissing the supervisor, matching replies to requests, passing on pushed messages. Does
+not know the meaning of other requests. If the connection is lost, waiting requests fail with a retriable PortError, and
+`open` makes a new one.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 import os
 import socket
 import struct
@@ -34,6 +35,12 @@ KILLED = 2
 """The exit status of the command that starts a supervisor, if that was killed before it could report an error."""
 REQUEST_WAIT_S = 15.0
 """How long a request waits while the supervisor is being replaced."""
+SPARE_S = 60.0
+"""A supervisor without work stays this long after the last request. It takes 8 MiB, and the next one 30 ms to start."""
+FIRST_LOOK_S = 2.0
+"""One that this engine never needed stays this long. It was started to learn that it can be, and for its journal."""
+QUESTIONS = ("hello", "list")
+"""Requests that do not count as work."""
 
 
 class Refusal(Exception):  # noqa: N818 - what the supervisor said, for the driver to translate
@@ -75,6 +82,32 @@ class Connection:
         self._waiting: dict[int, _Waiting] = {}
         self._sequence = 0
         self._up = trio.Event()
+        self._wanted = trio.Event()
+        self._wanted.set()
+        self._used_at = -math.inf
+
+    @property
+    def dismissed(self) -> bool:
+        """Whether the supervisor was ended because it had nothing, and no request has needed one since."""
+        return not self._wanted.is_set()
+
+    async def dismiss_when_spare(self) -> None:
+        """Return after the supervisor was told to end. Raises PortError if it is lost."""
+        await trio.sleep(FIRST_LOOK_S)
+        while True:
+            if trio.current_time() - self._used_at >= SPARE_S:
+                question = self._sequence + 1
+                spare = (await self.request("hello")).get("spare")  # an older supervisor does not say
+                if spare and self._sequence == question and not self._waiting and self._sock is not None:
+                    break
+            await trio.sleep(SPARE_S / 4)
+        self.notify("shutdown")
+        self._disconnect()
+        self._wanted = trio.Event()
+
+    def _disconnect(self) -> None:
+        if self._sock is not None:
+            self._sock, self._up = None, trio.Event()
 
     @property
     def path(self) -> str:
@@ -82,7 +115,9 @@ class Connection:
 
     async def open(self) -> None:
         """Connect to the running supervisor, or start one. If it is killed while starting, another one is started.
-        Raises PortError if it cannot start, or after a minute without success."""
+        Raises PortError if it cannot start, or after a minute without success. After a dismissal, waits for a request
+        first."""
+        await self._wanted.wait()
         with trio.move_on_after(CONNECT_DEADLINE_S):
             while True:
                 raw = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -182,8 +217,7 @@ class Connection:
             if error.errno not in (errno.ECONNRESET, errno.EPIPE):
                 raise
         finally:
-            self._sock = None
-            self._up = trio.Event()
+            self._disconnect()
             sock.close()
             for waiting in self._waiting.values():
                 waiting.done.set()
@@ -216,7 +250,10 @@ class Connection:
     ) -> Any:
         """Send a request and return the reply. sent: called when the supervisor has the request; it handles later
         requests after it. Raises Refusal if the supervisor refuses, PortError (retriable) if it is lost meanwhile."""
+        if verb not in QUESTIONS:
+            self._used_at = trio.current_time()
         if self._sock is None:
+            self._wanted.set()
             with trio.move_on_after(REQUEST_WAIT_S):
                 await self._up.wait()
         sock = self._sock

@@ -32,6 +32,13 @@ from engine.drivers.linux.runtime.connection import Connection, Refusal
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.host import HostFacts, discover
 from engine.drivers.linux.runtime.seccomp import Filter, filter_of
+from engine.drivers.linux.runtime.start_errors import (
+    EXEC_PREFIX,
+    FOREIGN_PREFIX,
+    START_PREFIX,
+    last_complaint,
+    start_error,
+)
 from engine.drivers.ports.runtime import (
     ExecLaunch,
     Exit,
@@ -52,12 +59,6 @@ if TYPE_CHECKING:
     from engine.drivers.linux.runtime.supervisor.plans import ContainerPlan, ForeignPlan
 
 LOST_EXIT_CODE = 255
-START_PREFIX = (
-    "failed to create task for container: failed to create shim task: OCI runtime create failed: "
-    "runc create failed: unable to start container process: "
-)
-FOREIGN_PREFIX = "failed to create task for container: failed to create shim task: OCI runtime create failed: "
-EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 STARTING_DEADLINE_S = 10.0
 RESTART_INTERVAL_S = 2.0
 """The interval between attempts to start a supervisor again."""
@@ -80,6 +81,8 @@ class LinuxRuntime:
         self._log_drivers = {driver.record.name: driver for driver in log_drivers}
         self._look_only = read_only
         self._alone = False
+        self._in_step = False
+        """Whether the last supervisor was dismissed, so that the next one has nothing to tell."""
         self._exec_root = exec_root
         self._apparmor = apparmor
         self._connection = Connection(exec_root, data_root)
@@ -126,7 +129,7 @@ class LinuxRuntime:
                 continue
             with self._bulkhead.contain():
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._synchronise, nursery.cancel_scope, first)
+                    nursery.start_soon(self._attend, nursery.cancel_scope, first)
                     if first:
                         task_status.started()
                         first = False
@@ -134,14 +137,22 @@ class LinuxRuntime:
                     nursery.cancel_scope.cancel()
             self._forget_attachments()
 
-    async def _synchronise(self, scope: trio.CancelScope, first: bool) -> None:
-        """After each connection: take over exits that happened meanwhile, report processes that were lost, and remove
-        cgroups that an earlier supervisor did not remove. (At the engine's start, `list` reports those as orphans.)"""
+    async def _attend(self, scope: trio.CancelScope, first: bool) -> None:
+        """Runs beside each connection."""
+        in_step, self._in_step = self._in_step, False
         try:
-            found = await self._connection.request("list")
+            if not in_step:
+                await self._synchronise(first)
+            if not (self._look_only or self.facts.rootless):  # a rootless one keeps the namespaces
+                await self._connection.dismiss_when_spare()
+                self._in_step = True
         except PortError:
             scope.cancel()
-            return
+
+    async def _synchronise(self, first: bool) -> None:
+        """After each connection: take over exits that happened meanwhile, report processes that were lost, and remove
+        cgroups that an earlier supervisor did not remove. (At the engine's start, `list` reports those as orphans.)"""
+        found = await self._connection.request("list")
         live = {(r["container_id"], r["run"], r["exec_id"]): r["pid"] for r in found["running"]}
         for raw in found["exits"]:
             self._add_exit(Exit(**raw))
@@ -331,7 +342,7 @@ class LinuxRuntime:
         """See `Checkpoints.save`. draft: the folder until it is complete."""
         plan_ = {"container_id": container_id, "run": run, "draft": draft, "path": path, "exits": exits}
         if (log := await self._ask("checkpoint", plan=plan_)) is not None:
-            raise PortError("checkpoint", _last_complaint(log))
+            raise PortError("checkpoint", last_complaint(log))
 
     async def freeze(self, container_id: str) -> None:
         await self._groups.set_frozen(container_id, frozen=True)
@@ -343,7 +354,8 @@ class LinuxRuntime:
         await self._groups.update(container_id, resources)
 
     async def list(self) -> Inventory:
-        found = {"running": (), "exits": ()} if self._alone else await self._settled_list()
+        alone = self._alone or self._connection.dismissed
+        found = {"running": (), "exits": ()} if alone else await self._settled_list()
         running = tuple(
             Running(
                 container_id=raw["container_id"],
@@ -464,37 +476,6 @@ class LinuxRuntime:
 
     async def drained(self, container_id: str, run: int, *, exec_id: str = "") -> None:
         await self._ask("drained", container_id=container_id, run=run, exec_id=exec_id)
-
-
-def start_error(operation: str, prefix: str, refusal: Refusal) -> PortError:
-    """Convert a failed start to PortError. The exit code and the fault are derived from the runtime's message, as in
-    moby (daemon/errors.go)."""
-    text, code = refusal.message, refusal.exit_code
-    if text.startswith("runtime log: "):
-        text = _last_complaint(text.removeprefix("runtime log: "))
-    lower = text.lower()
-    if "executable file not found" in lower or "no such file or directory" in lower:
-        code = 127
-    elif "permission denied" in lower or "is a directory" in lower:
-        code = 126
-    elif "not a directory" in lower:
-        code = 127
-        text += (
-            ": Are you trying to mount a directory onto a file (or vice-versa)? "
-            "Check if the specified host path exists and is the expected type"
-        )
-    code = code or 128
-    fault = Fault.INVALID if code in (126, 127) else Fault.SYSTEM
-    return PortError(operation, prefix + text, fault=fault, errno=refusal.number, exit_code=code)
-
-
-def _last_complaint(log: str) -> str:
-    """Return the last message of a foreign runtime's JSON log, which moby shows, and the errors of CRIU."""
-    found = "the OCI runtime gave no reason"
-    for line in log.splitlines():
-        with contextlib.suppress(msgspec.DecodeError):
-            found = msgspec.json.decode(line, type=dict[str, str]).get("msg", found)
-    return "; ".join((found, *(line for line in log.splitlines() if line.startswith("Error ("))))
 
 
 def _runtime_for_hooks() -> str:

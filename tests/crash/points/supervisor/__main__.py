@@ -5,6 +5,7 @@ Like the real one, it runs without site packages, with only its own folder on th
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from types import FrameType
@@ -34,7 +35,8 @@ def watch(frame: FrameType, event: str, argument: object) -> None:
 
 if __name__ == "__main__":
     sys.setprofile(watch)
-    sys.path.append(os.path.dirname(REAL))
+    sys.path.insert(0, os.path.dirname(REAL))
+    vars(importlib.import_module("supervisor.copier"))["IDLE_S"] = 86_400  # points must not depend on the clock
     path = os.path.join(REAL, "__main__.py")
     with open(path) as source:
         program = compile(source.read(), path, "exec")

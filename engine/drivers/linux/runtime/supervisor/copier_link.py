@@ -89,6 +89,11 @@ class CopierLink:
             if not self._is_live(process):
                 self.exited(process)
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether there is a copier, or a message that waits for one."""
+        return bool(self.pid or self._outbox)
+
     def __bool__(self) -> bool:
         """Whether output is still being copied."""
         return bool(self._undrained)

@@ -28,6 +28,10 @@ class Groups:
         self._live: dict[str, GroupPlan] = {}
         self._dying: dict[str, GroupPlan] = {}
 
+    def __bool__(self) -> bool:
+        """Whether a cgroup is not removed yet."""
+        return bool(self._live or self._dying)
+
     def make(self, container: str, group: GroupPlan) -> None:
         """Create a cgroup. Raises OSError after it has requested the removal of what was created."""
         self.claim(container, group)

@@ -40,6 +40,10 @@ class NativeRuns:
         self._capabilities = 0
         table.on_container_end = self._prefork.end_all
 
+    @property
+    def runner_pid(self) -> int:
+        return self._runner.pid
+
     def prepare(self) -> None:
         self._capabilities = _own_capabilities()
         self._runner.find()

@@ -38,7 +38,7 @@ class Runner:
         self._helpers, self._settings = helpers, settings
         self._program = -1
         self._sock: socket.socket | None = None
-        self._pid = 0
+        self.pid = 0
 
     def find(self) -> None:
         """Open the program if there is one. An upgrade may replace the file while this supervisor runs."""
@@ -82,7 +82,7 @@ class Runner:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             # Not posix_spawn, which leaves two signals of libc ignored. Containers would inherit that.
-            self._pid = pid = os.fork()
+            self.pid = pid = os.fork()
             if pid == 0:
                 try:
                     process.restore_signals(self._settings.ignored_signals)
@@ -109,10 +109,10 @@ class Runner:
 
     def end(self) -> None:
         if self._sock is not None:
-            os.kill(self._pid, signal.SIGKILL)  # it is not reaped yet, so the pid still belongs to it
-            self._forget(self._pid)
+            os.kill(self.pid, signal.SIGKILL)  # it is not reaped yet, so the pid still belongs to it
+            self._forget(self.pid)
 
     def _forget(self, pid: int) -> None:
-        if self._sock is not None and pid == self._pid:
+        if self._sock is not None and pid == self.pid:
             self._sock.close()
             self._sock = None

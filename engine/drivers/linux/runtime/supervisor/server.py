@@ -110,9 +110,18 @@ class Supervisor:
             swept = self._groups.sweep() and written
         os.unlink(self._listener.getsockname())
 
+    def _has_processes(self) -> bool:
+        """Whether one starts or runs, or has left an exit or output."""
+        return bool(self._table.starting or self._table.by_pid or self._table.exits or self._copier)
+
+    def _is_spare(self) -> bool:
+        """Whether nothing would be lost with this supervisor. Only a request can change that."""
+        helpers = self._table.helpers.keys() - {self._native.runner_pid}
+        return not (self._has_processes() or helpers or self._copier.is_needed or self._groups)
+
     def _is_idle(self) -> bool:
         """The supervisor ends after a time without engines and processes."""
-        if self._engines or self._table.starting or self._table.by_pid or self._table.exits or self._copier:
+        if self._engines or self._has_processes():
             self._idle_since = time.monotonic()
             return False
         return time.monotonic() - self._idle_since >= IDLE_S
@@ -123,7 +132,7 @@ class Supervisor:
     # ---- requests
 
     def _do_hello(self, caller: tuple[Connection, int], fds: list[int]) -> object:
-        return {"pid": os.getpid(), "copier": self._copier.pid}
+        return {"pid": os.getpid(), "copier": self._copier.pid, "spare": self._is_spare()}
 
     def _do_start(self, caller: tuple[Connection, int], fds: list[int], *, plan: ContainerPlan) -> object:
         """Start a container's first process. Idempotent by (id, run): a second request returns the same pid."""

@@ -1,0 +1,48 @@
+"""Docker's words and exit codes for a process that could not be started. Clients match them."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from engine.drivers.linux.runtime.connection import Refusal
+from engine.errors import Fault, PortError
+
+START_PREFIX = (
+    "failed to create task for container: failed to create shim task: OCI runtime create failed: "
+    "runc create failed: unable to start container process: "
+)
+FOREIGN_PREFIX = "failed to create task for container: failed to create shim task: OCI runtime create failed: "
+EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
+
+
+def start_error(operation: str, prefix: str, refusal: Refusal) -> PortError:
+    """Convert a failed start to PortError. The exit code and the fault are derived from the runtime's message, as in
+    moby (daemon/errors.go)."""
+    text, code = refusal.message, refusal.exit_code
+    if text.startswith("runtime log: "):
+        text = last_complaint(text.removeprefix("runtime log: "))
+    lower = text.lower()
+    if "executable file not found" in lower or "no such file or directory" in lower:
+        code = 127
+    elif "permission denied" in lower or "is a directory" in lower:
+        code = 126
+    elif "not a directory" in lower:
+        code = 127
+        text += (
+            ": Are you trying to mount a directory onto a file (or vice-versa)? "
+            "Check if the specified host path exists and is the expected type"
+        )
+    code = code or 128
+    fault = Fault.INVALID if code in (126, 127) else Fault.SYSTEM
+    return PortError(operation, prefix + text, fault=fault, errno=refusal.number, exit_code=code)
+
+
+def last_complaint(log: str) -> str:
+    """Return the last message of a foreign runtime's JSON log, which moby shows, and the errors of CRIU."""
+    found = "the OCI runtime gave no reason"
+    for line in log.splitlines():
+        with contextlib.suppress(msgspec.DecodeError):
+            found = msgspec.json.decode(line, type=dict[str, str]).get("msg", found)
+    return "; ".join((found, *(line for line in log.splitlines() if line.startswith("Error ("))))

@@ -1,0 +1,45 @@
+"""A supervisor that holds nothing is ended, and no request notices that."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+import trio
+
+from engine.drivers.linux.runtime import connection
+from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "SPARE_S", 0.004)
+    monkeypatch.setattr(connection, "FIRST_LOOK_S", 0)
+
+
+async def until_dismissed(port: RuntimeFixture) -> None:
+    with trio.fail_after(DEADLINE_S):
+        while await port.runtime._connection.is_there():  # noqa: ASYNC110 - another process
+            await trio.sleep(0.01)
+
+
+async def test_a_supervisor_stays_for_a_process_and_for_its_exit(port: RuntimeFixture) -> None:
+    await until_dismissed(port)
+    assert not (await port.runtime.list()).running
+    assert port.runtime._connection.dismissed
+    launch = port.launch("sh", "-c", "sleep 0.2; echo ahoy; exit 3")
+    await port.runtime.start(launch)
+    await port.runtime.drained(launch.container_id, 1)
+    await trio.sleep(0.1)
+    assert [each.exit_code for each in (await port.runtime.list()).exits] == [3]
+    await port.runtime.forget(launch.container_id, 1)
+    await until_dismissed(port)
+    assert (logged(launch), (await port.runtime.list()).orphans) == ("ahoy\n", ())
+
+
+async def test_no_request_is_lost_around_a_dismissal(port: RuntimeFixture) -> None:
+    for step in range(40):
+        await port.runtime.signal("nobody", signal.SIGTERM)
+        await trio.sleep(0.003 + step / 10_000)
