@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from itertools import islice
 from typing import Any, TypeVar
 
 import trio
@@ -166,7 +165,8 @@ class Pump:
         """Return at least one event after the cursor, which must be before the end of the log."""
         if self._ring and cursor + 1 >= self._ring[0].position:
             start = cursor + 1 - self._ring[0].position
-            return list(islice(self._ring, start, start + CHUNK_EVENTS))
+            # By index, because a deque is then searched from its nearer end. Most subscribers want the newest events.
+            return [self._ring[at] for at in range(start, min(start + CHUNK_EVENTS, len(self._ring)))]
         events = await trio.to_thread.run_sync(self._read, cursor, CHUNK_EVENTS * 4, limiter=self._limiter)
         # The file may already have a group that projections have not seen. Subscribers must not see it earlier.
         visible = [recorded for recorded in events if recorded.position <= self.position]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 
 import msgspec
 
@@ -56,6 +57,7 @@ class RenderedResolvConf(msgspec.Struct, frozen=True, kw_only=True):
     upstreams: tuple[str, ...] = ()
 
 
+@lru_cache(maxsize=4)
 def parse_resolv_conf(text: str, path: str = HOST_RESOLV_CONF) -> ResolvConf:
     """Parse a resolv.conf: all nameservers, the last `search` or `domain`, and the options of all lines."""
     found: dict[str, list[str]] = {"nameserver": [], "search": [], "options": [], "other": [], "invalid": []}

@@ -14,7 +14,7 @@ import pytest
 from engine.drivers.linux.runtime import plan
 from engine.drivers.linux.runtime.mount_options import mount_entry
 from engine.drivers.linux.runtime.seccomp import LAST_STEPS
-from engine.drivers.linux.runtime.supervisor import kernel, rootfs_steps, steps
+from engine.drivers.linux.runtime.supervisor import kernel, rootfs_steps, steps, wire
 from engine.drivers.linux.runtime.supervisor import step_list as s
 from engine.drivers.linux.runtime.supervisor.child import Settings
 from engine.drivers.ports.runtime import ExecLaunch, Stdio
@@ -104,4 +104,11 @@ def test_doubtful_mount_points_have_no_list(path: str) -> None:
     mounts = [mount_entry({"type": "tmpfs", "destination": path})]
     made: Any = {"propagation": kernel.MS_SLAVE, "rootfs": {"lowers": [], "upper": "/u"}, "mounts": mounts}
     with pytest.raises(s.UnsupportedError):
-        rootfs_steps.tree(made, "/run/rootfs")
+        rootfs_steps.tree(made | {"container_id": "c"}, "/run/rootfs")
+
+
+@pytest.mark.parametrize("source", ["/c/{}/hosts", "/{0}{0}/<i", "/plain", "/{}/" + s.ANY_ID.decode()])
+def test_shared_steps_are_those_of_each_container(source: str) -> None:
+    for container in ("a" * 64, "b1" * 32, "c"):
+        entry = mount_entry({"destination": f"/{container}/x", "source": source.format(container), "type": "bind"})
+        assert s.shared(rootfs_steps._mount, entry, container) == rootfs_steps._mount(wire.encode(entry))

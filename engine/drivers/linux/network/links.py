@@ -190,6 +190,7 @@ def delete_link_at(index: int) -> bytes:
     return netlink.encoded(message, rtnl.RTM_DELLINK)
 
 
+@functools.lru_cache(maxsize=64)
 def new_address(index: int, address: str, prefix_length: int) -> bytes:
     """Add an address. Duplicate address detection is off: the log allocates each address once, and a tentative IPv6
     address could not be bound for a second."""

@@ -12,6 +12,7 @@ import collections
 import contextlib
 import ctypes
 import errno
+import io
 import os
 import queue
 import secrets
@@ -201,7 +202,7 @@ def make_veth(home: socket.socket, inside: socket.socket, netns_fd: int, prefix:
 
 def _make_spare(home: socket.socket, netns_fd: int, prefix: str) -> str:
     """The number in the name is selected here, because reading the kernel's number (`%d`) would take longer than
-    creating the pair."""
+    creating the pair. It is random, because recovery names a stray pair, and must not meet a new one of that name."""
     for _ in range(_SPARES_MAX):
         name = f"{prefix}{secrets.randbelow(_SPARES_MAX)}"
         try:
@@ -263,8 +264,8 @@ def write_sysctls(sysctls: Mapping[str, str]) -> None:
     for name, value in sysctls.items():
         path = sysctl_path(name)
         try:
-            with open(path, "w") as file:
-                file.write(value)
+            with open(path, "wb", buffering=io.DEFAULT_BUFFER_SIZE) as file:
+                file.write(value.encode())
         except OSError as error:
             error.filename = path  # errors about a value come from the write, without a name
             raise

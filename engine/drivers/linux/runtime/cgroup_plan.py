@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rules
@@ -28,6 +29,8 @@ ALWAYS_ALLOWED: tuple[DeviceRule, ...] = (
 need (runc removed it in 1.2.0 and restored it in 1.2.4)."""
 
 Write = tuple[str, bytes]
+_Devices = tuple[tuple[tuple[str, Any], ...], ...]
+"""The items of `resources.devices`, as the key of a cache: most containers have the same."""
 
 
 def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, made: bool = False) -> GroupPlan:
@@ -42,12 +45,12 @@ def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, mad
         join.append(f"{hierarchy.mountpoint}{path}/tasks")
     if facts.unified:
         trees.append({"root": facts.unified, "path": path, "controller": "unified"})
-    rules = device_rules(resources.get("devices") or ())
+    devices = tuple(tuple(entry.items()) for entry in resources.get("devices") or ())
     for file, data in limit_writes(facts, path, resources):
         writes.append((file, data))
     if facts.version == 1 and facts.mountpoint("devices"):
         base = facts.mountpoint("devices") + path
-        writes += [(f"{base}/devices.{'allow' if r.allow else 'deny'}", r.text.encode()) for r in rules]
+        writes += [(base + file, data) for file, data in _device_writes(devices)]
     if facts.version == 1:
         oom = facts.mountpoint("memory") + path + "/memory.oom_control"
     else:
@@ -59,8 +62,19 @@ def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, mad
         "writes": writes,
         "into": facts.unified + path if facts.unified else "",
         "oom": oom if facts.has_cgroups else "",
-        "device_program": compile_rules(rules) if facts.version == 2 and not facts.rootless else b"",
+        "device_program": _device_program(devices) if facts.version == 2 and not facts.rootless else b"",
     }
+
+
+@lru_cache(maxsize=8)
+def _device_writes(devices: _Devices) -> tuple[Write, ...]:
+    rules = device_rules([dict(entry) for entry in devices])
+    return tuple(("/devices.allow" if rule.allow else "/devices.deny", rule.text.encode()) for rule in rules)
+
+
+@lru_cache(maxsize=8)
+def _device_program(devices: _Devices) -> bytes:
+    return compile_rules(device_rules([dict(entry) for entry in devices]))
 
 
 def device_rules(devices: Sequence[Mapping[str, Any]]) -> tuple[DeviceRule, ...]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -41,7 +42,8 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
     recursive_bind: bool
 
 
-def parse_options(options: Iterable[str]) -> MountOptions:
+@lru_cache(maxsize=32)
+def parse_options(options: tuple[str, ...]) -> MountOptions:
     """Each option is a flag, a propagation, or for the file system. A later flag overrides an earlier one."""
     flags = recursive = 0
     data, propagation = [], []
@@ -70,7 +72,7 @@ def parse_options(options: Iterable[str]) -> MountOptions:
 
 def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
     """Convert an entry of `spec.mounts` for the supervisor (supervisor/rootfs.py)."""
-    options = parse_options(mount.get("options") or ())
+    options = parse_options(tuple(mount.get("options") or ()))
     kind = mount.get("type") or ("bind" if options.bind else "")
     attributes, recursive = 0, False
     if options.bind or kind == "bind":

@@ -92,7 +92,8 @@ class Places(msgspec.Struct, frozen=True):
 
     def discard(self, path: str) -> None:
         """Rename into the trash. Does nothing if the path does not exist."""
-        os.makedirs(self.trash, DIRECTORY_MODE, exist_ok=True)
+        if not os.path.isdir(self.trash):
+            os.makedirs(self.trash, DIRECTORY_MODE, exist_ok=True)
         with contextlib.suppress(FileNotFoundError):
             # Long names are shortened, because the suffix must fit too.
             os.rename(path, f"{self.trash}/{os.path.basename(path)[:200]}-{secrets.token_hex(8)}")

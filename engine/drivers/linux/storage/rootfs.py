@@ -67,10 +67,11 @@ class LinuxRootFilesystems(Roots):
                     raise PortError("prepare rootfs", f"layer {chain_id} does not exist", fault=Fault.NOT_FOUND)
             if not os.path.isdir(directory):
                 _make_layer(self._places, directory, lowers, limit_bytes)
-            # The kernel puts this mark into the work directory of a volatile overlay, and refuses to mount the overlay
-            # again.
-            with contextlib.suppress(FileNotFoundError):
-                shutil.rmtree(f"{directory}/work/work/incompat")
+            else:
+                # The kernel puts this mark into the work directory of a volatile overlay, and refuses to mount the
+                # overlay again.
+                with contextlib.suppress(FileNotFoundError):
+                    shutil.rmtree(f"{directory}/work/work/incompat")
         return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
 
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
@@ -136,9 +137,10 @@ def _make_layer(places: Places, directory: str, lowers: tuple[str, ...], limit_b
     found = os.stat(lowers[0])
     os.chown(f"{temporary}/upper", found.st_uid, found.st_gid)
     os.chmod(f"{temporary}/upper", stat.S_IMODE(found.st_mode))
-    with open(f"{temporary}/lowers", "w") as file:
-        file.write("\n".join(lowers))
-    os.makedirs(places.rootfs, DIRECTORY_MODE, exist_ok=True)
+    with open(f"{temporary}/lowers", "wb") as file:
+        file.write(os.fsencode("\n".join(lowers)))
+    if not os.path.isdir(places.rootfs):
+        os.makedirs(places.rootfs, DIRECTORY_MODE, exist_ok=True)
     os.rename(temporary, directory)
 
 

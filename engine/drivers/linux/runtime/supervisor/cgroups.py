@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from itertools import groupby
 
 from . import devices_bpf
 
@@ -24,8 +25,8 @@ def make(group: GroupPlan) -> None:
     that run. Raises OSError; the caller removes what was created."""
     for tree in () if group["made"] else group["trees"]:
         _make_one(tree["root"], tree["path"], tree["controller"])
-    for path, data in group["writes"]:
-        write(path, data)
+    for path, writes in groupby(group["writes"], lambda each: each[0]):
+        write(path, *(data for _, data in writes))
     if group["device_program"]:
         devices_bpf.attach(group["into"], group["device_program"])
 
@@ -98,10 +99,11 @@ def _read(path: str) -> bytes:
         os.close(fd)
 
 
-def write(path: str, data: bytes) -> None:
+def write(path: str, *values: bytes) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
-        os.write(fd, data)
+        for data in values:
+            os.write(fd, data)
     except OSError as error:
         value = data.decode(errors="replace")
         raise OSError(error.errno, f"failed to write {value!r} to {path}: {(error.strerror or '').lower()}") from error

@@ -47,8 +47,8 @@ class Groups:
         if dying is not None:
             cgroups.remove(dying)  # a start right after a forget must not inherit the old counters
         if group["trees"]:
-            with open(f"{self._directory}/{container}", "w") as claim:
-                claim.write(group["trees"][0]["path"])
+            with open(f"{self._directory}/{container}", "wb") as claim:
+                claim.write(os.fsencode(group["trees"][0]["path"]))
         self._live[container] = group
 
     def claim_process(self, container: str, pid: int) -> None:

@@ -61,7 +61,7 @@ class Loop:
 
     def want(self, fd: int, events: int) -> None:
         watched = self._watched.get(fd)
-        if watched is not None:
+        if watched is not None and watched.events != events:
             watched.events = events
             if not watched.resting:
                 self._epoll.modify(fd, events)

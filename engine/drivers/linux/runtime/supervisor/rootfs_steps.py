@@ -37,7 +37,7 @@ def tree(plan: ContainerPlan, mountpoint: str) -> bytes:
         raise UnsupportedError("mounts that reach the host would stay there if a later step failed")
     steps = [call("mount", 0, "/", 0, plan["propagation"]), _overlay(plan["rootfs"], mountpoint)]
     steps.append(s.open_file(mountpoint, _DIRECTORY, ROOT))
-    steps += (_mount(wire.encode(entry)) for entry in plan["mounts"])
+    steps += (s.shared(_mount, entry, plan["container_id"]) for entry in plan["mounts"])
     if plan["devices"] is not None:
         steps.append(_devices(tuple(plan["devices"])))
     steps.append(_enter(plan["process"]["cwd"]))

@@ -12,6 +12,7 @@ import os
 import struct
 
 from . import kernel as k
+from . import wire
 
 FORMAT = 2
 """Changes with the format, here and in runner.c, so that a runner of another version is not used."""
@@ -24,6 +25,8 @@ HEADER = struct.Struct("IIHHHH")
 """The step's size, the bytes to skip, the system call, the number of words, the result's register, the expected
 error."""
 ARGUMENTS = 6
+ANY_ID = b"<" + b"i" * 62 + b">"
+"""As long as a container's id. It cannot overlap itself, so it is found only where it was put."""
 
 
 class UnsupportedError(ValueError):
@@ -40,6 +43,8 @@ class Address(int):
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     Argument = int | str | bytes | tuple["Argument", ...]
 
 RESULT, FILE, ROOT, TARGET, TREE, NULL, LABEL, MASTER, SLAVE, SAVED = map(Register, range(64, 74))
@@ -115,6 +120,15 @@ def _step(number: int, arguments: tuple[Argument, ...], to: Register) -> bytes:
 
 
 FAIL = _step(COMPARE, (0, 0, 1), RESULT)
+
+
+def shared(cached: Callable[[bytes], bytes], part: object, container_id: str) -> bytes:
+    """Return the steps that `cached` writes for the encoded part of a plan. Parts that differ only by the container's
+    id (its cgroups, its files in /etc) are written once."""
+    encoded, own = wire.encode(part), container_id.encode()
+    if len(own) != len(ANY_ID) or own not in encoded or ANY_ID in encoded:
+        return cached(encoded)
+    return cached(encoded.replace(own, ANY_ID)).replace(ANY_ID, own)
 
 
 def unsigned(number: int) -> int:

@@ -23,7 +23,7 @@ from functools import lru_cache
 from . import kernel as k
 from . import process as p
 from . import report as reports
-from . import rootfs_steps
+from . import rootfs_steps, wire
 from . import step_list as s
 from .step_list import FILE, LABEL, MASTER, RESULT, SAVED, SLAVE, TARGET, Register, UnsupportedError, branch, call
 
@@ -62,7 +62,7 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
         raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, *(call("setns", Register(at), flag) for at, flag in enumerate(namespaces, FIRST_NAMESPACE))]
     steps.append(_open_label(plan["process"]))
-    steps += (s.open_file(path, os.O_WRONLY) + _JOIN_FILE for path in plan["cgroup"]["join"])
+    steps.append(s.shared(_join_groups, plan["cgroup"]["join"], plan["container_id"]))
     if plan["cgroup_namespace"]:
         steps.append(call("unshare", k.CLONE_NEWCGROUP))
     steps += _SETSID, _keyring(plan["keyring"]), _oom_score(plan["oom_score_adj"])
@@ -121,6 +121,11 @@ def _pass_gate(gate: Register) -> bytes:
     return call("read", gate, s.BUFFER, 1) + branch(s.require(RESULT, 1), otherwise=_WITHDRAW) + s.close(gate)
 
 
+@lru_cache(maxsize=4)
+def _join_groups(encoded: bytes) -> bytes:
+    return b"".join(s.open_file(path, os.O_WRONLY) + _JOIN_FILE for path in wire.decode(encoded))
+
+
 def _oom_score(score: int | None) -> bytes:
     return b"" if score is None else _set("/proc/self/oom_score_adj", str(score))
 
@@ -171,7 +176,7 @@ def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, inside: bool, wa
         raise UnsupportedError("a variable or a program without a name")
     early = not inside and process["seccomp_early"]
     late = bool(process["seccomp"]) and not early
-    load, rights = _filter(process), _rights(process)
+    load, rights = _filter(process["seccomp"], process["seccomp_flags"]), _rights(process)
     steps = [b"" if inside else _MAP_PID, _shed(limits, process["bounding"])]
     steps += load if early else b"", _AWAIT_ORDER if waits else b""
     steps.append(_become(process["cwd"], process["uid"], process["gid"], tuple(process["groups"]), process["umask"]))
@@ -213,8 +218,8 @@ def _become(cwd: str, uid: int, gid: int, groups: tuple[int, ...], umask: int) -
     return b"".join(steps) + call("prctl", k.PR_SET_DUMPABLE, 0)
 
 
-def _filter(process: ProcessPlan) -> bytes:
-    program, flags = process["seccomp"], process["seccomp_flags"]
+@lru_cache(maxsize=4)
+def _filter(program: bytes, flags: int) -> bytes:
     return call("seccomp", k.SECCOMP_SET_MODE_FILTER, flags, (len(program) // 8, program)) if program else b""
 
 
