@@ -298,7 +298,7 @@ class SandboxPool:
         self._size = size
         self._sysctls = dict(sysctls)
         self._ready: collections.deque[ReadySandbox] = collections.deque()
-        self._wanted = trio.Event()
+        self._wanted, self._joined = trio.Event(), trio.Event()
 
     @property
     def veths(self) -> frozenset[int]:
@@ -314,6 +314,10 @@ class SandboxPool:
             return self._ready.popleft()
         return await self._make()
 
+    def refill(self) -> None:
+        """A sandbox has joined its networks. The engine now waits for the process, so there is time for the next."""
+        self._joined.set()
+
     async def _make(self) -> ReadySandbox:
         return await self._thread.call(lambda: make_sandbox(self._sysctls, self._owner, self._engine_id))
 
@@ -323,11 +327,12 @@ class SandboxPool:
             while True:
                 while len(self._ready) < self._size:
                     self._ready.append(await self._make())
-                self._wanted = trio.Event()
+                self._wanted, self._joined = trio.Event(), trio.Event()
                 await self._wanted.wait()
                 # A container start follows. Creating the next namespace now would compete with it for the RTNL lock and
                 # the interpreter (3.0 ms per join instead of 2.1).
-                await trio.sleep(_REFILL_DELAY_S)
+                with trio.move_on_after(_REFILL_DELAY_S):
+                    await self._joined.wait()
         finally:
             while self._ready:
                 self._ready.pop().close()

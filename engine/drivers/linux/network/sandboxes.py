@@ -146,6 +146,7 @@ class LinuxSandboxes:
         finally:
             if ready is not None:
                 ready.close()
+                self._kernel.pool.refill()
         for join, reservations in held:
             self._kernel.network_names[join.network.network_id] = join.network.name
             if is_bridged(join):
