@@ -33,6 +33,12 @@ crash: setup tools
 	ISHMAEL_FAULT_SEEDS=200 $(BIN)/python -m pytest tests/reactors/images/test_faulty_networks.py
 	ISHMAEL_RUNNER=off $(BIN)/python -m pytest tests/crash
 
+# All tests that start containers, as on a machine without a C compiler. `make test` does this only for the mark
+# both_ways. With ISHMAEL_CRASH_MATRIX=full, the crash matrix is complete.
+.PHONY: test-interpreter
+test-interpreter: setup tools
+	ISHMAEL_RUNNER=off $(BIN)/python -m pytest -n 3 --dist loadfile tests/linux tests/contracts tests/compat tests/crash
+
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
 races: setup tools

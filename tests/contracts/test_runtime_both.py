@@ -27,6 +27,8 @@ from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Machine
 from tests.support.containers import DEADLINE_S, RuntimeFixture, cgroups_of, runtime_fixture
 
+pytestmark = pytest.mark.both_ways
+
 
 class Place(Protocol):
     """Runs containers. The programs are `true`, `sleep N`, `sh -c "exit N"` and missing ones."""
@@ -327,7 +329,6 @@ async def test_a_client_that_has_gone_holds_nobody_up(place: Place) -> None:
     assert (await exit_of(place.runtime, launch)).exit_code == 0
 
 
-@pytest.mark.both_ways
 @pytest.mark.parametrize("cancelled", [False, True])
 async def test_a_start_whose_prerequisite_does_not_succeed_is_no_run(place: Place, cancelled: bool) -> None:
     launch, ends = place.launch("true"), []

@@ -98,7 +98,7 @@ class Request(threading.Thread):
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def place(way: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
     if os.geteuid() != 0:
         pytest.skip("needs root")
     engine = PointedEngine()
@@ -250,7 +250,6 @@ def revive(place: Place) -> None:
         ("stop", "in cgroups.remove", "supervisor"),  # the next supervisor did not know the cgroup
         ("execute", "before append", "engine"),  # the copier had the client, but its exec was neither started nor ended
         ("execute", "before runtime.execute", "engine"),
-        ("start", "after sandboxes.join", "engine"),  # the process waits at its gate
     ],
 )
 def test_deaths_that_once_left_something(place: Place, operation: str, point: str, victim: str) -> None:
@@ -258,6 +257,15 @@ def test_deaths_that_once_left_something(place: Place, operation: str, point: st
     request, call, met = strike(place, operation, point, victim)
     check(place, request, call, victim, before, behind)
     assert met, "the point has another name now"
+
+
+@pytest.mark.both_ways
+def test_deaths_while_a_process_waits_at_its_gate(place: Place) -> None:
+    _, before, behind = rehearse(place, "start")
+    for victim in VICTIMS:
+        request, call, met = strike(place, "start", "after sandboxes.join", victim)
+        check(place, request, call, victim, before, behind)
+        assert met, "the point has another name now"
 
 
 def note(operation: str, points: list[str], cases: int, met: int) -> None:
