@@ -2,7 +2,7 @@
 # Fetch programs for the tests into .tools/. They are not installed, because their packages would start services.
 #   docker-registry   a registry on loopback
 #   runc, crun        foreign OCI runtimes
-#   docker            the CLI, unless one of version 23 or later is on PATH
+#   docker            the CLI, unless one of version 28 or later is on PATH
 #   docker compose    version 2, as a plugin of the CLI, unless the CLI has one; docker buildx, too
 #   skopeo, dockerd   other programs with which images are exchanged
 # Idempotent: existing programs are not fetched again. Needs apt-get and dpkg-deb; root only if package lists are
@@ -32,35 +32,64 @@ fetch() { # package, a file it must bring
     echo "$1"
 }
 
-cli_is_new_enough() {
-    command -v docker >/dev/null || return 1
-    major=$(docker --version 2>/dev/null | sed -n 's/^Docker version \([0-9]*\).*/\1/p')
-    [ "${major:-0}" -ge 23 ]
+# Run a command with the packages of another release of Debian: from the machine's own mirror, checked with its own
+# keyring, and with separate package lists. Fails on other distributions.
+with_release() ( # release, command
+    archive=$(apt-get indextargets --format '$(REPO_URI) $(CODENAME)' 'Created-By: Packages' 'Origin: Debian' |
+        awk '$2 !~ /-/ {print $1; exit}')
+    [ -n "$archive" ] || return 1
+    lists=$(mktemp -d)
+    trap 'rm -rf "$lists"' EXIT
+    mkdir -p "$lists/lists/partial" "$lists/cache/archives/partial"
+    : >"$lists/status"
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $archive $1 main" >"$lists/sources.list"
+    APT_OPTIONS="-o Dir::Etc::sourcelist=$lists/sources.list -o Dir::Etc::sourceparts=- -o Dir::Cache=$lists/cache"
+    APT_OPTIONS="$APT_OPTIONS -o Dir::State::lists=$lists/lists -o Dir::State::status=$lists/status"
+    shift
+    # shellcheck disable=SC2086
+    apt-get $APT_OPTIONS -o APT::Sandbox::User=root update -qq && "$@"
+)
+
+candidate() { LC_ALL=C apt-cache policy "$1" 2>/dev/null | sed -n 's/ *Candidate: *//p'; }
+
+# The tests use flags that older versions lack, such as `--mount type=image`.
+oldest_cli=28
+is_new_enough() { # a CLI, which may be missing or unable to run
+    major=$("$1" --version 2>/dev/null | sed -n 's/^Docker version \([0-9]*\).*/\1/p')
+    [ "${major:-0}" -ge $oldest_cli ]
 }
 
+# Ubuntu has a current CLI. Debian 12 and 13 take that of Debian 14, which needs only the C library. It has its own
+# folder, because usr/bin/docker comes with dockerd, and some tests need that older one.
+fetch_cli() (
+    tools=$tools/cli
+    is_new_enough "$tools/usr/bin/docker" && return 0
+    rm -rf "$tools"
+    is_new_enough docker && return 0
+    if dpkg --compare-versions "$(candidate docker.io | grep '^[0-9]')" ge $oldest_cli; then
+        fetch docker-cli usr/bin/docker 2>/dev/null || fetch docker.io usr/bin/docker
+    else
+        with_release forky fetch docker-cli usr/bin/docker
+    fi
+    is_new_enough "$tools/usr/bin/docker" || { rm -rf "$tools"; return 1; }
+)
+
 # Debian 12 has only compose 1, which is another program, and no buildx. There these plugins of the CLI come from the
-# next release, with separate package lists.
+# next release.
 plugins=usr/libexec/docker/cli-plugins
 fetch_plugins() {
     missing=
     has_plugin compose || fetch_own compose docker-compose-v2 docker-compose || missing=docker-compose
     has_plugin buildx || fetch_own buildx docker-buildx || missing="$missing docker-buildx"
-    [ -n "$missing" ] || return 0
-    archive=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE)' 'Created-By: Packages' | awk '$2 == "bookworm" {print $1; exit}')
-    [ -n "$archive" ] || return 1
-    lists=$(mktemp -d)
-    mkdir -p "$lists/lists/partial" "$lists/cache/archives/partial"
-    : >"$lists/status"
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $archive trixie main" >"$lists/sources.list"
-    options="-o Dir::Etc::sourcelist=$lists/sources.list -o Dir::Etc::sourceparts=- -o Dir::State::lists=$lists/lists"
-    options="$options -o Dir::State::status=$lists/status -o Dir::Cache=$lists/cache"
-    # shellcheck disable=SC2086
-    apt-get $options -o APT::Sandbox::User=root update -qq
-    status=$?
-    for package in $missing; do
-        APT_OPTIONS=$options fetch "$package" "$plugins/$package" || status=1
+    # shellcheck disable=SC2086 # a list of names
+    [ -z "$missing" ] || with_release trixie fetch_each_plugin $missing
+}
+
+fetch_each_plugin() { # packages
+    status=0
+    for package in "$@"; do
+        fetch "$package" "$plugins/$package" || status=1
     done
-    rm -rf "$lists"
     return $status
 }
 
@@ -70,7 +99,7 @@ fetch_own() { # plugin, packages that may bring it: where the machine's own rele
     plugin=$1
     shift
     for package in "$@"; do
-        case $(apt-cache policy "$package" 2>/dev/null | sed -n 's/ *Candidate: *//p') in
+        case $(candidate "$package") in
             ""|"(none)"|1.*) ;;
             *) fetch "$package" "$plugins/docker-$plugin"; return ;;
         esac
@@ -83,7 +112,7 @@ fetch runc usr/sbin/runc
 fetch libyajl2 "usr/lib/$(uname -m)-linux-gnu/libyajl.so.2"
 fetch crun usr/bin/crun
 ln -sf ../sbin/runc "$tools/usr/bin/runc"
-cli_is_new_enough || fetch docker-cli usr/bin/docker 2>/dev/null || fetch docker.io usr/bin/docker
+fetch_cli || { echo "the tests need a docker CLI of version $oldest_cli or later: put one on PATH" >&2; exit 1; }
 fetch_plugins || echo "no docker compose or buildx: their tests will be skipped" >&2
 
 libraries="usr/lib/$(uname -m)-linux-gnu"

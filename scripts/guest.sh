@@ -12,7 +12,7 @@ command -v "$vm" >/dev/null || { echo "skipped: no $vm here (see ENGINE_VM)"; ex
 
 pack=$(mktemp -d)
 trap 'rm -rf "$pack"' EXIT
-cp "$(command -v docker || echo .tools/usr/bin/docker)" "$pack/docker"
+cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
 # Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
 env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
 # Without the programs that check the code, and those for other tests.

@@ -36,7 +36,7 @@ write_docker_archive("$trial/busybox.tar", "busybox:latest")
 shop = image_of(busybox_layer(), Path("$trial/shop/layer.tar").read_bytes(), compress="none", Env=["PATH=/bin:/usr/bin"])
 Path("$trial/shop.tar").write_bytes(shop.docker_archive("shop:latest"))
 END
-    cp "$(PATH=.tools/usr/bin:$PATH command -v docker)" "$trial"
+    cp "$(PATH=.tools/usr/bin:.tools/cli/usr/bin:$PATH command -v docker)" "$trial"
     # The guests have no network, so they borrow these programs and the libraries that they lack.
     programs=$(command -v newuidmap newgidmap slirp4netns)
     mkdir -p "$trial"/lent/usr/{bin,lib}

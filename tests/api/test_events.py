@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import socket
 import subprocess
 import urllib.parse
@@ -21,6 +20,7 @@ from engine.clock import SystemClock
 from engine.projections.events_feed import EventsFeed
 from tests.api.harness import connected, context, in_thread, served
 from tests.projections.test_events_feed import CID, SECOND, Story, created
+from tests.support.registry import tool
 
 
 def with_feed(feed: EventsFeed) -> Any:
@@ -150,13 +150,13 @@ async def test_what_comes_is_streamed_as_it_happens_and_ends_at_until() -> None:
             await in_thread(lambda: upto(sock, b"0\r\n\r\n"))
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="the docker CLI is not installed")
 async def test_the_docker_cli_prints_events() -> None:
+    docker = tool("docker")
     feed, _ = told()
 
     def run(path: str) -> str:
         env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent", "DOCKER_HOST": f"unix://{path}"}
-        command = ["docker", "events", "--since", "0", "--until", "3", "--format", "{{.Type}} {{.Action}}"]
+        command = [docker, "events", "--since", "0", "--until", "3", "--format", "{{.Type}} {{.Action}}"]
         return subprocess.run(command, env=env, capture_output=True, text=True, timeout=20).stdout
 
     async with served(views=with_feed(feed)) as engine:

@@ -27,6 +27,7 @@ from engine.api.params import Query, cause_of
 from engine.drivers.linux.host import LinuxHost
 from engine.errors import Fault, PortError
 from tests.api.harness import Client, Served, connected, in_thread, served
+from tests.support.registry import tool
 
 
 async def test_ping_answers_get_and_head_with_the_headers_every_client_reads() -> None:
@@ -550,13 +551,13 @@ async def test_names_may_have_slashes_and_escapes() -> None:
         assert (status, body, "content-type" in headers) == (204, b"", False)
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="the docker CLI is not installed")
 async def test_the_docker_cli_negotiates_and_prints_versions() -> None:
     """SYS-16."""
+    docker = tool("docker")
 
     def run(engine: Served, *arguments: str) -> str:
         env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent", "DOCKER_HOST": f"unix://{engine.path}"}
-        done = subprocess.run(["docker", *arguments], env=env, capture_output=True, text=True, timeout=20)
+        done = subprocess.run([docker, *arguments], env=env, capture_output=True, text=True, timeout=20)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -15,7 +15,7 @@ from tests.compat.test_build import write
 from tests.support.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
-from tests.support.registry import running_registry
+from tests.support.registry import running_registry, tool
 
 pytestmark = pytest.mark.root
 
@@ -191,7 +191,8 @@ def test_a_client_that_leaves_ends_its_build(engine: Engine, tmp_path: Path) -> 
     def sleeps() -> bool:
         return "sleep 765" in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout
 
-    client = subprocess.Popen(["docker", "build", str(tmp_path)], env=engine.environment, stderr=subprocess.DEVNULL)
+    command = [tool("docker"), "build", str(tmp_path)]
+    client = subprocess.Popen(command, env=engine.environment, stderr=subprocess.DEVNULL)
     engine.wait_for(sleeps)
     client.kill()
     client.wait()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -21,7 +20,7 @@ from tests.support.served_engine import TestEngine, running_engine
 
 class Cli:
     def __init__(self, engine: TestEngine, home: Path) -> None:
-        self._program = shutil.which("docker") or tool("docker")
+        self._program = tool("docker")
         self._environment = {
             "PATH": os.defpath,
             "HOME": str(home),

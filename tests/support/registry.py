@@ -20,10 +20,14 @@ import pytest
 from tests.support.images import TestImage, digest
 
 TOOLS = Path(__file__).parents[2] / ".tools" / "usr" / "bin"
+CURRENT_CLI = TOOLS.parents[1] / "cli" / "usr" / "bin" / "docker"
+"""It exists only on a machine whose own CLI is missing or too old."""
 
 
 def tool(name: str) -> str:
     """Return the path of a program on PATH or in .tools; skips the test if scripts/fetch-tools.sh has not been run."""
+    if name == "docker" and CURRENT_CLI.exists():
+        return str(CURRENT_CLI)
     found = shutil.which(name) or shutil.which(name, path=str(TOOLS))
     if found is None:
         pytest.skip(f"no {name}: run scripts/fetch-tools.sh")
