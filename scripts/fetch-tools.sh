@@ -126,6 +126,7 @@ fetch_skopeo() {
     lacks skopeo libgpgme || return 0
     fetch libgpgme11 "$libraries/libgpgme.so.11" 2>/dev/null || fetch libgpgme11t64 "$libraries/libgpgme.so.11"
     fetch libassuan0 "$libraries/libassuan.so.0" 2>/dev/null || fetch libassuan9 "$libraries/libassuan.so.9"
+    ! lacks skopeo libgpg-error || fetch libgpg-error0 "$libraries/libgpg-error.so.0"
 }
 fetch_skopeo || echo "no skopeo: its tests will be skipped" >&2
 

@@ -19,7 +19,7 @@ import pytest
 from docker.errors import BuildError
 
 from tests.support.engine import Engine
-from tests.support.registry import TOOLS, tool
+from tests.support.registry import old_cli, tool
 
 pytestmark = pytest.mark.root
 
@@ -320,12 +320,10 @@ def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> No
 
     def build_by(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [str(TOOLS / "docker"), "build", "--progress=plain", *arguments, str(tmp_path)], capture_output=True,
+            [old_cli(), "build", "--progress=plain", *arguments, str(tmp_path)], capture_output=True,
             text=True, env={**engine.environment, "DOCKER_BUILDKIT": "1"}, timeout=60, check=False,
         )  # fmt: skip
 
-    if not (TOOLS / "docker").exists():
-        pytest.skip("no older CLI here: the machine's own is new enough")
     done = build_by("-t", "older", "--secret", f"id=s,src={tmp_path / 's'}")
     assert done.returncode == 0, done.stderr
     assert "COPY f /f" in done.stderr and "exporting to image" in done.stderr

@@ -31,7 +31,7 @@ from tests.support.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.images import layer_of
 from tests.support.neighbour_host import standing_in
-from tests.support.registry import TOOLS
+from tests.support.registry import old_cli
 
 pytestmark = pytest.mark.root
 
@@ -173,9 +173,7 @@ def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, scrip
 
 def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Path) -> None:
     """BLD-01: `version=2`, with the CLI of Debian 12."""
-    cli = TOOLS / "docker"
-    if not cli.exists() or b"version 20." not in subprocess.run((cli, "-v"), capture_output=True).stdout:
-        pytest.skip("no docker CLI with BuildKit inside")
+    cli = old_cli()
     context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /g\n", "f": b"text"})
     environment = engine.environment | {"DOCKER_BUILDKIT": "1"}
     subprocess.run((cli, "build", "-o", tmp_path, "-"), input=context, env=environment, check=True, timeout=60)

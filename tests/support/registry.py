@@ -34,6 +34,14 @@ def tool(name: str) -> str:
     return found
 
 
+def old_cli() -> str:
+    """Return the path of docker 20, which comes with dockerd on Debian 12; skips the test on other systems."""
+    cli = TOOLS / "docker"
+    if not cli.exists() or b"version 20." not in subprocess.check_output((cli, "-v")):
+        pytest.skip("no docker CLI with BuildKit inside")
+    return str(cli)
+
+
 def free_port() -> int:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
