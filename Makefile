@@ -168,12 +168,13 @@ $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 	@touch $@
 
 # Programs for tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
-# snap.
+# snap, which would bring snapd.
 TEST_PACKAGES := curl xfsprogs
 .PHONY: tools
 tools: $(SYSTEM)
 	scripts/install-packages.sh $(TEST_PACKAGES)
-	scripts/install-packages.sh chromium || echo "no chromium: the tests that look at reports will be skipped" >&2
+	! grep -qx ID=ubuntu /etc/os-release && scripts/install-packages.sh chromium \
+	  || echo "no chromium: the tests that look at reports will be skipped" >&2
 	scripts/fetch-tools.sh
 
 clean:

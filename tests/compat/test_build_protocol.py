@@ -27,7 +27,7 @@ from engine.reactors.build.solver import DEFINITION
 from tests.compat.test_build import write
 from tests.compat.test_buildx import build
 from tests.support.audit import TRASH, settled_without_leaks
-from tests.support.buildx import install_buildx
+from tests.support.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.images import layer_of
 from tests.support.neighbour_host import standing_in
@@ -196,5 +196,5 @@ def test_baked_targets_share_a_context_and_build_on_each_other(engine: Engine, t
     }
     dockerfile = "FROM busybox AS first\nCOPY f /one\nFROM base\nCOPY f /two\n"
     write(tmp_path, {"Dockerfile": dockerfile, "f": "x", "bake.json": json.dumps({"target": targets})})
-    engine.cli("buildx", "bake", "-f", str(tmp_path / "bake.json"), *targets)
+    bake(engine, tmp_path, *targets)
     assert engine.out("run", "--rm", "second", "cat", "/one", "/two") == "xx"

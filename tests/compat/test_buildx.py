@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.test_build import write
-from tests.support.buildx import install_buildx
+from tests.support.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
 from tests.support.registry import running_registry, tool
@@ -275,7 +275,7 @@ def test_replay_names_a_step_that_two_builds_have_shared(engine: Engine, tmp_pat
     dockerfile = "FROM busybox\nCOPY f /\nRUN sleep 0.3\nARG WHO\nRUN true\n"
     for content in ("a", "bb"):
         write(tmp_path, {"Dockerfile": dockerfile, "f": content, "bake.json": json.dumps({"target": targets})})
-        engine.cli("buildx", "bake", "-f", str(tmp_path / "bake.json"), *targets)
+        bake(engine, tmp_path, *targets)
     for name in targets:
         assert "depends on `[3/4] RUN sleep 0.3`" in engine.replay("why-rebuilt", name, "true").stdout
 

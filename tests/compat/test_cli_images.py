@@ -50,7 +50,7 @@ async def test_pull_all_tags_by_digest_and_for_another_platform(tmp_path: Path) 
         assert sorted(tags.split()) == ["one", "two"]
         await docker("rmi", f"{name}:one", f"{name}:two")
         await docker("pull", f"{name}@{found}")
-        assert await docker("images", "--digests", "--format", "{{.Digest}}") == found
+        assert await docker("images", "-a", "--digests", "--format", "{{.Digest}}") == found
         assert "does not match the specified platform" in await docker(
             "pull", "--platform", "linux/arm64", f"{name}:one", fails=True
         )

@@ -56,7 +56,7 @@ def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
         assert "Untagged" in images.out("rmi", "mine:v2")
         assert f"Deleted: {IMAGE.image_id}" in images.out("rmi", name)
         images.cli("pull", "-q", f"{registry.address}/app@{digest}")
-        assert images.out("images", "--digests", "--format", "{{.Digest}}", f"{registry.address}/app") == digest
+        assert images.out("images", "-a", "--digests", "--format", "{{.Digest}}", f"{registry.address}/app") == digest
         assert "not found" in images.cli("pull", f"{registry.address}/app:nosuch", check=False).stderr
 
 

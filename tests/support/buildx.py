@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import pytest
@@ -20,3 +21,9 @@ def install_buildx(engine: Engine) -> None:
             (plugins / plugin.name).symlink_to(plugin)
     if engine.cli("buildx", "version", check=False).returncode:
         pytest.skip("no docker buildx: run scripts/fetch-tools.sh")
+
+
+def bake(engine: Engine, folder: Path, *targets: str) -> None:
+    """Build targets of bake.json in `folder`, and from there: newer versions of buildx refuse to read elsewhere."""
+    with contextlib.chdir(folder):
+        engine.cli("buildx", "bake", "-f", "bake.json", *targets)
