@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.support.engine import Engine, running_engine
+from tests.support.registry import tool
 
 pytestmark = pytest.mark.root
 NO_MANAGER = "This node is not a swarm manager."
@@ -165,7 +167,7 @@ def test_replay_reads_the_log_of_the_cluster(manager: Engine) -> None:
     manager.wait_for(lambda: "drain" in ask("log", node))
     assert "created" in ask("log", "password")
     assert "hunter2" not in ask("log")
-    assert "by /usr" in ask("blame", node, "spec.availability")
+    assert f"by {Path(tool('docker')).resolve()} " in ask("blame", node, "spec.availability")
     assert "whole" in ask("verify")
 
 
