@@ -148,7 +148,7 @@ class _LatePattern:
 
 class _LateModule(ModuleType):
     offered: Mapping[str, object] = {}
-    """Empty after the block, so that `module.name` is always the real object in a running engine."""
+    """Empty after the block, so that `module.name` is then the real object. Names that were imported stay stand-ins."""
 
     def __getattr__(self, name: str) -> object:
         if name.startswith("__"):
@@ -162,9 +162,17 @@ class _LateName(type):
     origin: str
     """The module of the real object."""
 
-    def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, object]) -> None:
-        if bases:
-            raise TypeError(f"{name} inherits from a stand-in: remove that from RARELY_USED")
+    def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, object]) -> Any:
+        """A class that inherits from a stand-in gets the real base."""
+        if not bases:
+            return super().__new__(mcs, name, bases, namespace)
+        real = tuple(_real(base.origin, base.__name__) if isinstance(base, _LateName) else base for base in bases)
+        return type(name, real, namespace)
+
+    def __getattr__(cls, name: str) -> object:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(_real(cls.origin, cls.__name__), name)
 
     def __call__(cls, *arguments: object, **options: object) -> object:
         return _real(cls.origin, cls.__name__)(*arguments, **options)

@@ -50,8 +50,18 @@ print(ssl.TLSVersion.TLSv1_3.name, ssl.SSLContext is sys.modules["ssl"].SSLConte
     assert after_the_start(code).split() == ["TLSv1_3", "True", "Thu"]
 
 
+def test_each_postponed_module_can_still_be_imported() -> None:
+    code = f"""
+import importlib, werkzeug.datastructures
+print(werkzeug.datastructures.Authorization.from_header("Bearer whale").token)
+for module in {list(RARELY_USED)}:
+    importlib.import_module(module)
+"""
+    assert after_the_start(code).split() == ["whale"]
+
+
 def test_the_engine_only_calls_its_stand_ins() -> None:
-    """A stand-in has no attributes, and does not work in `except`."""
+    """A stand-in does not work in `except` or `is`."""
     code = """
 for name, module in sys.modules.items():
     late = [key for key, value in vars(module).items() if type(value).__name__ == "_LateName"]

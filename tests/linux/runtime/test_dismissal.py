@@ -7,7 +7,7 @@ import signal
 import pytest
 import trio
 
-from engine.drivers.linux.runtime import connection
+from engine.drivers.linux.runtime import connection, driver
 from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
 
 pytestmark = pytest.mark.root
@@ -43,3 +43,18 @@ async def test_no_request_is_lost_around_a_dismissal(port: RuntimeFixture) -> No
     for step in range(40):
         await port.runtime.signal("nobody", signal.SIGTERM)
         await trio.sleep(0.003 + step / 10_000)
+
+
+@pytest.mark.parametrize("lack", [OSError(24, "Too many open files"), RuntimeError("can't start new thread")])
+async def test_a_request_waits_until_a_supervisor_can_be_started(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch, lack: Exception
+) -> None:
+    async def fail_once(*arguments: object, **options: object) -> None:
+        monkeypatch.setattr(trio, "run_process", real)
+        raise ExceptionGroup("", [lack])
+
+    await until_dismissed(port)
+    real = trio.run_process
+    monkeypatch.setattr(trio, "run_process", fail_once)
+    monkeypatch.setattr(driver, "RESTART_INTERVAL_S", 0)
+    await port.runtime.signal("nobody", signal.SIGTERM)

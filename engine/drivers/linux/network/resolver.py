@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import importlib
 import ipaddress
 import os
 import socket
@@ -48,7 +49,7 @@ _REMEMBERED_MAX = 256
 _TCP_IDLE_S = 10
 _TCP_CONNECTIONS_MAX = 128
 _ADDRESS_TYPES = {1: "ipv4_address", 28: "ipv6_address"}
-"""A and AAAA, as numbers because dnslib is imported at the first query."""
+"""A and AAAA, as numbers because dnslib is imported for the first resolver."""
 
 
 class _Sandbox:
@@ -118,6 +119,7 @@ class LinuxResolver:
             served.as_of = -1
             return
         try:
+            importlib.import_module("dnslib")  # now, because a query may come when no descriptor is left
             udp, tcp = await self._kernel.links.call(lambda: _open_sockets(self._ports), netns_fd=netns_fd)
         except OSError as error:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"

@@ -541,4 +541,6 @@ def _not_running(error: OSError) -> PortError:
 def _sysctl_failed(error: OSError) -> PortError:
     """Use runc's message, because in moby runc writes net.*."""
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
-    return PortError("open", f"open {error.filename}: {reason}", fault=Fault.INVALID, errno=error.errno or 0)
+    return PortError(
+        "open", f"open {error.filename or 'network namespace'}: {reason}", fault=Fault.INVALID, errno=error.errno or 0
+    )

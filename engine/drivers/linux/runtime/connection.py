@@ -83,6 +83,7 @@ class Connection:
         self._sequence = 0
         self._up = trio.Event()
         self._wanted = trio.Event()
+        """Unset from a dismissal until the next request."""
         self._wanted.set()
         self._used_at = -math.inf
 
@@ -95,13 +96,13 @@ class Connection:
         """Return after the supervisor was told to end. Raises PortError if it is lost."""
         await trio.sleep(FIRST_LOOK_S)
         while True:
-            if trio.current_time() - self._used_at >= SPARE_S:
+            if trio.current_time() - self._used_at >= SPARE_S and not self._waiting:
                 question = self._sequence + 1
                 spare = (await self.request("hello")).get("spare")  # an older supervisor does not say
                 if spare and self._sequence == question and not self._waiting and self._sock is not None:
                     break
             await trio.sleep(SPARE_S / 4)
-        self.notify("shutdown")
+        self.notify("leave")
         self._disconnect()
         self._wanted = trio.Event()
 
@@ -118,6 +119,13 @@ class Connection:
         Raises PortError if it cannot start, or after a minute without success. After a dismissal, waits for a request
         first."""
         await self._wanted.wait()
+        try:
+            await self._connect()
+        except (OSError, RuntimeError, ExceptionGroup) as error:  # no descriptor, process or thread is left
+            words = str(error.exceptions[0] if isinstance(error, ExceptionGroup) else error)
+            raise PortError("start supervisor", words, fault=Fault.UNAVAILABLE, retriable=True) from error
+
+    async def _connect(self) -> None:
         with trio.move_on_after(CONNECT_DEADLINE_S):
             while True:
                 raw = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -127,6 +127,8 @@ class LinuxRuntime:
                 _logger.error("cannot start the supervisor: %s", error.message)
                 await trio.sleep(RESTART_INTERVAL_S)
                 continue
+            self._attachments.clear()  # late ends of cancelled ones: a new supervisor uses the same numbers
+            self._ends.clear()
             with self._bulkhead.contain():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._attend, nursery.cancel_scope, first)

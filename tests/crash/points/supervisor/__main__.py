@@ -19,7 +19,7 @@ sys.path.insert(0, os.path.dirname(HERE))
 from control import VARIABLE, Control  # type: ignore[import-not-found] # noqa: E402 - not a package at run time
 
 CONTROL: Any = Control(os.environ[VARIABLE])
-QUIET = ("run", "_is_idle", "<lambda>", "<listcomp>", "<genexpr>", "<dictcomp>", "<setcomp>")
+QUIET = ("run", "_is_abandoned", "<lambda>", "<listcomp>", "<genexpr>", "<dictcomp>", "<setcomp>")
 
 BY_THE_CLOCK = frozenset({"loop.turn", "groups.sweep", "journal.write", "ooms.count", "ooms._look", "ooms._grown"})
 """Functions that are called periodically. The work that they find is in separate functions."""

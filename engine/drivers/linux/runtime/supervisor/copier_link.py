@@ -10,6 +10,7 @@ import gc
 import os
 import signal
 import socket
+import time
 
 from . import copier, kernel, wire
 from .loop import WRITE, Loop
@@ -42,6 +43,8 @@ class CopierLink:
         self._loop, self._engines, self._is_live, self._is_kept = loop, engines, is_live, is_kept
         self.pid = 0
         """0 while there is no copier."""
+        self._next_start = 0.0
+        """A copier that dies at once is not replaced at once."""
         self._sent = 0
         """The number of messages that this copier got."""
         self._sock: socket.socket | None = None
@@ -54,7 +57,10 @@ class CopierLink:
         self._next_ident = 1
 
     def _start(self) -> socket.socket:
-        """Raises OSError if processes or descriptors are short."""
+        """Raises OSError if processes or descriptors are short, or if it is too early."""
+        if time.monotonic() < self._next_start:
+            raise BlockingIOError
+        self._next_start = time.monotonic() + AGAIN_S
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             try:
@@ -94,7 +100,8 @@ class CopierLink:
         """Whether there is a copier, or a message that waits for one."""
         return bool(self.pid or self._outbox)
 
-    def __bool__(self) -> bool:
+    @property
+    def has_output(self) -> bool:
         """Whether output is still being copied."""
         return bool(self._undrained)
 

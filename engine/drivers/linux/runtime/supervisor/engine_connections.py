@@ -58,7 +58,7 @@ class EngineConnections:
         if len(connection.outbox) == 1:
             self._flush(connection)
         elif len(connection.outbox) > OUTBOX_MAX:
-            self._drop(connection)
+            self.drop(connection)
 
     def _on_connect(self, events: int) -> None:
         sock, _ = self._listener.accept()
@@ -79,7 +79,7 @@ class EngineConnections:
         except OSError:
             message = None
         if message is None:
-            self._drop(connection)
+            self.drop(connection)
             return
         (sequence, verb, arguments), fds = message
         try:
@@ -106,12 +106,12 @@ class EngineConnections:
                 self._loop.want_write(connection.sock.fileno(), True)
                 return
             except OSError:
-                self._drop(connection)
+                self.drop(connection)
                 return
             del connection.outbox[0]
         self._loop.want_write(connection.sock.fileno(), False)
 
-    def _drop(self, connection: Connection) -> None:
+    def drop(self, connection: Connection) -> None:
         if not connection.closed:
             connection.closed = True
             self._loop.unwatch(connection.sock.fileno())

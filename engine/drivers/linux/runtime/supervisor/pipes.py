@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from .loop import Loop
 
 READ_SIZE = 65536
+AGAIN_S = 1.0
 LOOK_S = 0.05
 """A call is stuck if the watchdog finds it twice at this distance."""
 
@@ -53,11 +54,17 @@ class Pipes:
         """Run the loop on this thread, with a watchdog."""
         try:
             self._runs_loop = _thread.get_native_id()
-            _thread.start_new_thread(self._watch, ())
+            self._start_watchdog()
             self._run()
         except Exception:
             sys.excepthook(*sys.exc_info())
             os._exit(1)  # the supervisor starts another copier
+
+    def _start_watchdog(self) -> None:
+        try:
+            _thread.start_new_thread(self._watch, ())
+        except RuntimeError:  # the host has no thread left; the output is still copied
+            self._loop.after(AGAIN_S, self, self._start_watchdog)
 
     def read(self, fd: int) -> bytes:
         """Like os.read on a non-blocking descriptor."""

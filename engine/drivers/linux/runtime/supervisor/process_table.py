@@ -122,7 +122,7 @@ class ProcessTable:
             self._on_start(process)
         elif note.kind == "error":
             self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
-        elif note.kind == "withdrawn" and not process.helpers:  # with a helper it has no gate, and the note is false
+        elif note.kind == "withdrawn" and not process.helpers:  # in a shared PID namespace a tracer could forge it
             self._undo(process, reaped=reaped)
             self._reply(process, False, {"message": "the start was withdrawn", "errno": 0, "exit_code": 128})
         elif note.kind == "declined" and process.second_way is not None:

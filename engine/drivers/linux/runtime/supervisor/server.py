@@ -103,7 +103,7 @@ class Supervisor:
 
     def run(self) -> None:
         swept = True
-        while not self._stopping and not self._is_idle():
+        while not self._stopping and not self._is_abandoned():
             self._loop.turn(IDLE_S if swept else SWEEP_S)
             # Call both each time, because they wait for different things: the disk and the kernel.
             written = self._journal.write()
@@ -112,14 +112,14 @@ class Supervisor:
 
     def _has_processes(self) -> bool:
         """Whether one starts or runs, or has left an exit or output."""
-        return bool(self._table.starting or self._table.by_pid or self._table.exits or self._copier)
+        return bool(self._table.starting or self._table.by_pid or self._table.exits or self._copier.has_output)
 
     def _is_spare(self) -> bool:
         """Whether nothing would be lost with this supervisor. Only a request can change that."""
         helpers = self._table.helpers.keys() - {self._native.runner_pid}
         return not (self._has_processes() or helpers or self._copier.is_needed or self._groups)
 
-    def _is_idle(self) -> bool:
+    def _is_abandoned(self) -> bool:
         """The supervisor ends after a time without engines and processes."""
         if self._engines or self._has_processes():
             self._idle_since = time.monotonic()
@@ -299,6 +299,14 @@ class Supervisor:
             return None
         self._copier.when_drained(key, *caller)
         return LATER
+
+    def _do_leave(self, caller: tuple[Connection, int], fds: list[int]) -> None:
+        """End if nothing is lost by that. In any case the engine's connection ends."""
+        self._stopping = self._is_spare()
+        if self._stopping:
+            self._native.end()
+        else:
+            self._engines.drop(caller[0])
 
     def _do_shutdown(self, caller: tuple[Connection, int], fds: list[int]) -> None:
         """Kill everything and end the supervisor. For `teardown` and tests; an engine that stops never does it."""
