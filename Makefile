@@ -169,7 +169,7 @@ $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 
 # Programs for tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
 # snap, which would bring snapd.
-TEST_PACKAGES := curl xfsprogs
+TEST_PACKAGES := curl xfsprogs xz-utils
 .PHONY: tools
 tools: $(SYSTEM)
 	scripts/install-packages.sh $(TEST_PACKAGES)
