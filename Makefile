@@ -159,11 +159,13 @@ $(SYSTEM): Makefile
 	@touch $@
 
 # With -qq pip prints only errors. Its warnings are about the machine's settings and do not help a new user.
+# The mode `compat` only adds this folder to the path; the other one imports twenty modules before the code pack can.
 $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 	@echo "Python packages, into $(VENV) (half a minute)"
 	@$(PYTHON) -m venv $(VENV)
 	@$(BIN)/pip install -qq --disable-pip-version-check --require-hashes -r requirements.lock
-	@$(BIN)/pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --editable .
+	@$(BIN)/pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --editable . \
+	  --config-settings editable_mode=compat
 	@$(BIN)/python -m compileall -q engine replay
 	@touch $@
 

@@ -28,10 +28,12 @@ RARELY_USED = {
     "engine.build.keys": "Selection",
     "engine.build.operations": "",
     "engine.build.wire": "decode",
+    "engine.eventlog.archive.states": "kept_before",
     "engine.aggregates.values.instructions": "apply_instructions",
     "engine.drivers.linux.runtime.systemd": "",
     "engine.drivers.linux.network.dns_redirect": "redirect",
     "engine.drivers.linux.runtime.supervisor.logs.local": "",
+    "engine.drivers.linux.storage.copying": "copy_xattrs",
     "engine.drivers.linux.tls_socket": "TlsSocket",
     "engine.drivers.linux.user_namespaces": "",
     "pyroute2.netlink.nfnetlink.nfctsocket": "",
@@ -76,6 +78,7 @@ RARELY_USED = {
     "werkzeug.serving": "run_simple is_running_from_reloader",
     "werkzeug.test": "Client",
     "werkzeug.wrappers.request": "Request",
+    "werkzeug.wrappers.response": "Response ResponseStream",
     "werkzeug.wsgi": "wrap_file _RangeWrapper ClosingIterator get_current_url get_host",
     # The standard library
     "asyncio": "Event Lock",
@@ -89,7 +92,7 @@ RARELY_USED = {
     "urllib.request": "Request",
     "wsgiref.handlers": "format_date_time",
     **dict.fromkeys(("bz2", "code", "difflib", "email.utils", "gzip", "lzma", "mimetypes", "pdb", "tempfile"), ""),
-    **dict.fromkeys(("pkgutil", "tomllib"), ""),
+    **dict.fromkeys(("pkgutil", "shlex", "tomllib"), ""),
 }
 """By module, the names that others import from it only to call them, or in code that the engine never runs. Any other
 name imports the module."""
@@ -178,4 +181,5 @@ class _LateName(type):
         return _real(cls.origin, cls.__name__)(*arguments, **options)
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, _real(cls.origin, cls.__name__))
+        """A module that is not imported has no instances."""
+        return cls.origin in sys.modules and isinstance(instance, _real(cls.origin, cls.__name__))
