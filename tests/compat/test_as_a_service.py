@@ -65,7 +65,7 @@ def test_an_upgrade_keeps_containers_and_waiting_clients(engine: Activated) -> N
     engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
     assert "-500" not in engine.out("exec", "web", "cat", "/proc/1/oom_score_adj", "/proc/self/oom_score_adj")
     assert engine.request("GET", "/debug/vars")[0] == 404
-    assert "It would take over: web" in run(engine.daemon.command("dry-run")).stdout
+    assert "It would take over: web" in run(engine.command("dry-run")).stdout
     engine.stop()
     waiting = socket.socket(socket.AF_UNIX)
     waiting.connect(str(engine.socket))
@@ -114,7 +114,7 @@ def test_a_teardown_leaves_only_data(engine: Activated) -> None:
     engine.cli("run", "-d", "--init", "--name", "web", "--restart=always", "-p", "80:80", "busybox", "sleep", "1000")
     assert "ish0" in engine.in_namespace("ip", "link").stdout
     engine.stop()
-    done = run(engine.daemon.command("teardown"))
+    done = run(engine.command("teardown"))
     assert (done.returncode, done.stderr) == (0, "")
     engine.wait_for(lambda: not engine.supervisors())
     engine.wait_for(lambda: len(engine.in_namespace("ip", "-o", "link").stdout.splitlines()) == engine.links)
@@ -142,7 +142,7 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     engine.wait_for(lambda: not blob.exists())
     engine.cli("run", "--name", "late", "busybox", "touch", "/precious")
     engine.stop()
-    refused, done = (run(engine.daemon.command("restore", str(tmp_path), *more)) for more in ((), ("--force",)))
+    refused, done = (run(engine.command("restore", str(tmp_path), *more)) for more in ((), ("--force",)))
     engine.start()
     assert (refused.returncode, done.returncode) == (1, 0), done.stderr
     assert "does not know the containers" in refused.stderr
