@@ -53,6 +53,8 @@ class CopierLink:
         """The engine that requested the attachment, the container and the exec."""
         self._parting: dict[tuple[str, str, int], list[int]] = {}
         self._undrained: dict[tuple[str, str, int], Process] = {}
+        self._unopened: set[tuple[str, str, int]] = set()
+        """Those of them whose streams wait for descriptors."""
         self._drain_waits: list[tuple[tuple[str, str, int], Connection, int]] = []
         self._next_ident = 1
 
@@ -91,9 +93,7 @@ class CopierLink:
         for ident in list(self._attachments):
             self._heard_end(ident, "gone", 0)
         for process in list(self._undrained.values()):
-            self.open(process)
-            if not self._is_live(process):
-                self.exited(process)
+            self._open_again(process)
 
     @property
     def is_needed(self) -> bool:
@@ -113,17 +113,22 @@ class CopierLink:
         try:
             what, fds = process.stream()
         except OSError:
+            self._unopened.add(process.run_key)
             self._loop.after(AGAIN_S, process.run_key, lambda: self._open_again(process))
             return
+        self._unopened.discard(process.run_key)
         self._loop.forget(process.run_key)
         self._say(("open", process.id, process.exec_id, process.run, what), fds)
 
     def _open_again(self, process: Process) -> None:
         if process.run_key in self._undrained:
             self.open(process)
+            if not self._is_live(process):
+                self.exited(process)
 
     def exited(self, process: Process) -> None:
-        self._say(("exited", process.id, process.exec_id, process.run))
+        if process.run_key not in self._unopened:  # the copier would answer that there is no output
+            self._say(("exited", process.id, process.exec_id, process.run))
 
     def close_pipes(self, fds: tuple[int, ...]) -> None:
         """Let the copier make the last close of pipes that a container has seen, because that can block (pipes.py)."""
