@@ -11,6 +11,7 @@ import itertools
 import marshal
 import os
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from types import CodeType, ModuleType
 
@@ -23,8 +24,9 @@ _ENTRY, _NO_COLUMN, _NO_LOCATION, _UNITS_MAX = 0x80, 13 << 3, 15 << 3, 8
 def write_pack(modules: Iterable[ModuleType], path: str = PATH) -> None:
     """Replace the pack with one of those modules that have a source file. Raises OSError."""
     index: Index = {}
-    Path(path).parent.mkdir(exist_ok=True)
-    with open(f"{path}.new", "wb") as file:
+    Path(path).parent.mkdir(0o755, exist_ok=True)
+    # Root runs this code, so the umask must not let others write it. A .pyc file has the mode of its source.
+    with open(f"{path}.new", "wb", opener=partial(os.open, mode=0o644)) as file:
         for spec in [vars(module).get("__spec__") for module in modules]:
             if spec and spec.has_location and spec.origin.endswith(".py"):
                 relative = "/".join(Path(spec.origin).parts[-2 if spec.submodule_search_locations else -1 :])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 import traceback
 from pathlib import Path
@@ -75,3 +76,12 @@ def test_a_pack_that_was_cut_or_zeroed_is_ignored(pack: Path) -> None:
         for damaged in (whole[:size], bytes(size)):
             pack.write_bytes(damaged)
             assert imported(pack).weigh(1) == "heavy"
+
+
+def test_only_its_owner_can_write_a_pack_whatever_the_umask(tmp_path: Path) -> None:
+    before = os.umask(0)
+    try:
+        write_pack([], str(pack := tmp_path / "__pycache__/pack"))
+    finally:
+        os.umask(before)
+    assert (pack.stat().st_mode & 0o777, pack.parent.stat().st_mode & 0o777) == (0o644, 0o755)
