@@ -93,3 +93,18 @@ async def test_none_is_begun_early_in_a_shared_pid_namespace(port: RuntimeFixtur
             assert not cgroups_of(launch.container_id)
 
         await port.runtime.start(launch, look)
+
+
+async def test_a_start_does_not_share_the_end_of_a_cancelled_one(port: RuntimeFixture) -> None:
+    launch = port.launch("echo", "ahoy")
+
+    async def cancel() -> None:
+        os.kill(await waiting(launch), signal.SIGSTOP)  # the supervisor continues it after half a second
+        scope.cancel()
+        await trio.sleep_forever()
+
+    with trio.CancelScope() as scope:
+        await port.runtime.start(launch, cancel)
+    await port.runtime.start(launch, trio.lowlevel.checkpoint)
+    await port.runtime.drained(launch.container_id, launch.run)
+    assert logged(launch) == "ahoy\n"

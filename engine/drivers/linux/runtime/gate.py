@@ -6,6 +6,7 @@ the process reads the end of the file, and exits, if the engine fails, is cancel
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Awaitable, Callable
 
@@ -13,6 +14,7 @@ import trio
 
 from engine.drivers.linux.runtime.scope_plan import scope_of
 from engine.drivers.ports.runtime import Launch, Prerequisite
+from engine.errors import PortError
 
 PASSES = b"!!"
 """One for each way into a container, because the second may follow the first."""
@@ -32,6 +34,7 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
     """Run both to their ends, and return the pid. start: gets the gate, which opens when the prerequisite has returned.
     If both fail, the prerequisite's error is raised."""
     errors: list[Exception] = []
+    withdrawn = False
     gate, opener = os.pipe()
 
     async def keep() -> None:
@@ -48,8 +51,15 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
             nursery.start_soon(keep, name="gate")
             try:
                 pid = await start(gate)
+            except PortError as error:
+                withdrawn = error.errno == errno.ECANCELED
+                if not withdrawn:
+                    errors.append(error)
             except Exception as error:
                 errors.append(error)
+        if withdrawn and not errors:
+            # This gate is open. The request has met the process of an earlier attempt, which had not left its own yet.
+            return await start(gate)
     finally:
         os.close(gate)
     if errors:

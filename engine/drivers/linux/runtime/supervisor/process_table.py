@@ -7,6 +7,7 @@ and copier_link.py copies their streams.
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import sys
@@ -124,7 +125,8 @@ class ProcessTable:
             self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
         elif note.kind == "withdrawn" and not process.helpers:  # in a shared PID namespace a tracer could forge it
             self._undo(process, reaped=reaped)
-            self._reply(process, False, {"message": "the start was withdrawn", "errno": 0, "exit_code": 128})
+            refusal = {"message": "the start was withdrawn", "errno": errno.ECANCELED, "exit_code": 128}
+            self._reply(process, False, refusal)
         elif note.kind == "declined" and process.second_way is not None:
             self._log_once(f"a list of steps ended at system call {note.words[:8]!r}, errno {note.number}")
             self._fork_again(process, process.second_way, reaped=reaped)
