@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import signal
 
 import pytest
 import trio
 
 from engine.drivers.linux.runtime import connection, driver
+from tests.linux.runtime.test_ahead import until
 from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
 
 pytestmark = pytest.mark.root
@@ -57,4 +59,20 @@ async def test_a_request_waits_until_a_supervisor_can_be_started(
     real = trio.run_process
     monkeypatch.setattr(trio, "run_process", fail_once)
     monkeypatch.setattr(driver, "RESTART_INTERVAL_S", 0)
+    await port.runtime.signal("nobody", signal.SIGTERM)
+
+
+async def test_requests_work_after_a_dismissal_that_could_not_be_sent(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send(self: connection.Connection, data: bytes, fds: tuple[int, ...]) -> bool:
+        if b"leave" in data:
+            raise OSError(errno.ENOBUFS, "No buffer space available")
+        return real(self, data, fds)
+
+    real = connection.Connection._sent_at_once
+    monkeypatch.setattr(connection.Connection, "_sent_at_once", send)
+    monkeypatch.setattr(connection, "REQUEST_WAIT_S", 5)
+    await port.runtime.signal("nobody", signal.SIGTERM)
+    await until(lambda: port.runtime._connection.dismissed)
     await port.runtime.signal("nobody", signal.SIGTERM)

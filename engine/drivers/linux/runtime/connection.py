@@ -103,6 +103,8 @@ class Connection:
                     break
             await trio.sleep(SPARE_S / 4)
         self.notify("leave")
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_WR)  # the connection must end, even if the message could not be sent
         self._disconnect()
         self._wanted = trio.Event()
 
