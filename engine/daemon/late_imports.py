@@ -5,7 +5,8 @@ take a sixth of a second and 12 MiB at each start. TLS, HTTP/2, DNS, D-Bus and t
 hosts.
 
 While the engine is imported, these modules are replaced by stand-ins that import them when they are needed.
-Python 3.15 can do this itself (PEP 810).
+Python 3.15 can do this itself (PEP 810). For the same time `re.compile` is replaced in the whole process: a pattern is
+compiled at its first use, so an invalid one raises only then.
 """
 
 from __future__ import annotations

@@ -23,9 +23,11 @@ BUSY_S = 0.02
 
 def configure_heap() -> None:
     """Call it before the first thread starts."""
+    libc = ctypes.CDLL(None)
+    if not hasattr(libc, "mallopt"):  # musl
+        return
     # Large blocks come from the heap, which keeps some free room. Otherwise each batch of a log and each piece of an
     # upload would cause page faults.
-    libc = ctypes.CDLL(None)
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 26)
     libc.mallopt(M_TRIM_THRESHOLD, 1 << 22)
     # Threads take turns anyway, and with one heap each can use what another has freed.

@@ -10,6 +10,7 @@ its processes are reported as exits with code 255, because their status is lost.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import shlex
@@ -79,14 +80,14 @@ class LinuxRuntime:
         read_only: bool = False,
     ) -> None:
         self._log_drivers = {driver.record.name: driver for driver in log_drivers}
-        self._look_only = read_only
-        self._alone = False
-        self._in_step = False
+        self._read_only = read_only
+        self._has_no_supervisor = False
+        self._was_dismissed = False
         """Whether the last supervisor was dismissed, so that the next one has nothing to tell."""
         self._exec_root = exec_root
         self._apparmor = apparmor
         self._connection = Connection(exec_root, data_root)
-        self._living: ContainerGroups | None = None
+        self._found_groups: ContainerGroups | None = None
         self._running: dict[Key, int] = {}
         self._exits: dict[Key, Exit] = {}
         self._changed = trio.Event()
@@ -100,8 +101,8 @@ class LinuxRuntime:
 
     @property
     def _groups(self) -> ContainerGroups:
-        assert self._living is not None, "run() has not started"
-        return self._living
+        assert self._found_groups is not None, "run() has not started"
+        return self._found_groups
 
     @property
     def facts(self) -> HostFacts:
@@ -109,10 +110,11 @@ class LinuxRuntime:
         return self._groups.facts
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the connection until cancelled. Counts as started when it is connected and synchronised."""
-        self._living = ContainerGroups(self._exec_root + "/groups", discover())
-        if self._look_only and not await self._connection.is_there():
-            self._alone = True
+        """Keep the connection until cancelled. Counts as started when it is connected. `_synchronise` follows, and
+        until then no start uses a gate."""
+        self._found_groups = ContainerGroups(self._exec_root + "/groups", discover())
+        if self._read_only and not await self._connection.is_there():
+            self._has_no_supervisor = True
             task_status.started()
             await trio.sleep_forever()
         first = True
@@ -137,17 +139,17 @@ class LinuxRuntime:
                         first = False
                     await self._connection.receive(self._on_push)
                     nursery.cancel_scope.cancel()
-            self._forget_attachments()
+            self._wake_attachments()
 
     async def _attend(self, scope: trio.CancelScope, first: bool) -> None:
         """Runs beside each connection."""
-        in_step, self._in_step = self._in_step, False
+        was_dismissed, self._was_dismissed = self._was_dismissed, False
         try:
-            if not in_step:
+            if not was_dismissed:
                 await self._synchronise(first)
-            if not (self._look_only or self.facts.rootless):  # a rootless one keeps the namespaces
+            if not (self._read_only or self.facts.rootless):  # a rootless one keeps the namespaces
                 await self._connection.dismiss_when_spare()
-                self._in_step = True
+                self._was_dismissed = True
         except PortError:
             scope.cancel()
 
@@ -212,7 +214,7 @@ class LinuxRuntime:
         self._changed.set()
         self._changed = trio.Event()
 
-    def _forget_attachments(self) -> None:
+    def _wake_attachments(self) -> None:
         for event in self._attachments.values():
             event.set()
 
@@ -329,7 +331,7 @@ class LinuxRuntime:
         try:
             return await self._connection.request(verb, fds, **arguments)
         except Refusal as refusal:
-            fault = Fault.NOT_FOUND if refusal.number == 3 else Fault.SYSTEM
+            fault = Fault.NOT_FOUND if refusal.number == errno.ESRCH else Fault.SYSTEM
             raise PortError(verb, refusal.message, errno=refusal.number, fault=fault) from refusal
 
     def cgroup_of(self, container_id: str) -> str:
@@ -356,7 +358,7 @@ class LinuxRuntime:
         await self._groups.update(container_id, resources)
 
     async def list(self) -> Inventory:
-        alone = self._alone or self._connection.dismissed
+        alone = self._has_no_supervisor or self._connection.dismissed
         found = {"running": (), "exits": ()} if alone else await self._settled_list()
         running = tuple(
             Running(

@@ -149,6 +149,7 @@ class ContainerPlan(TypedDict):
     keyring: bytes
     user_namespace: UserNamespace | None
     pid_namespace: str
+    """The path of another container's pid namespace; "" if the process joins none."""
     own_pid_namespace: bool
     cgroup_namespace: bool
     loopback: bool

@@ -46,6 +46,7 @@ static long perform(struct step *step)
 		return stpcpy(note, (char *)w[0]) - note;
 	if (step->number != COMPARE)
 		return syscall(step->number, w[0], w[1], w[2], w[3], w[4], w[5]);
+	/* COMPARE fails unless w0 & w1 is w2, and yields w3. step_list.py makes assignments and jumps of it. */
 	errno = ECANCELED;
 	return (w[0] & w[1]) == w[2] ? w[3] : -1;
 }
@@ -82,6 +83,7 @@ static long create(uint64_t flags, const int *fds, int count)
 	for (int i = 0; i < count; i++)
 		registers[i] = fds[i];
 	note = mmap(NULL, NOTE_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
+	/* Descriptor 0 is the runner's socket: the child must not keep it, and 0 must stay taken. */
 	if (note != MAP_FAILED && dup2(1, 0) == 0)
 		follow_list(fds[0]);
 	_exit(127);

@@ -74,12 +74,13 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     steps.append(rootfs_steps.tree(plan, os.fsdecode(settings.mountpoint)))
     if plan["hostname"]:
         steps.append(call("sethostname", plan["hostname"], len(os.fsencode(plan["hostname"]))))
-    steps += (_set(path, value) for path, value in plan["sysctls"])
+    steps += (_write_proc(path, value) for path, value in plan["sysctls"])
     if plan["stdio"]["tty"]:
         steps += _terminal(plan), _console()
     paths = tuple(plan["readonly_paths"]), tuple(plan["masked_paths"])
-    steps += rootfs_steps.restrictions(plan["readonly"], *paths), _confine(plan["process"])
-    return _whole(*steps, _run(plan, settings, inside=not plan["pid_namespace"], waits=False))
+    steps += rootfs_steps.restrictions(plan["readonly"], *paths), _apparmor_profile(plan["process"])
+    joins_pid_namespace = bool(plan["pid_namespace"])
+    return _whole(*steps, _run(plan, settings, inside=not joins_pid_namespace, waits=False))
 
 
 def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
@@ -89,7 +90,7 @@ def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
         raise UnsupportedError("a user namespace")
     if plan["process"].get("selinux"):
         raise UnsupportedError("SELinux labels")
-    steps = [_BEGIN, _open_label(plan["process"]), _confine(plan["process"])]
+    steps = [_BEGIN, _open_label(plan["process"]), _apparmor_profile(plan["process"])]
     steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["namespaces"], plan["keyring"]))
     if plan["stdio"]["tty"]:
         steps.append(_terminal(plan))
@@ -110,7 +111,7 @@ def _enter(groups: int, oom_score: int | None, namespaces: int, keyring: bytes) 
 
 
 @lru_cache(maxsize=16)
-def _set(path: str, value: str) -> bytes:
+def _write_proc(path: str, value: str) -> bytes:
     """Return the steps that write to a file of /proc."""
     checked = s.open_file(path, os.O_WRONLY) + s.require_filesystem(FILE, k.PROC_MAGIC)
     return checked + s.write(FILE, value.encode()) + s.close(FILE)
@@ -127,7 +128,7 @@ def _join_groups(encoded: bytes) -> bytes:
 
 
 def _oom_score(score: int | None) -> bytes:
-    return b"" if score is None else _set("/proc/self/oom_score_adj", str(score))
+    return b"" if score is None else _write_proc("/proc/self/oom_score_adj", str(score))
 
 
 def _keyring(name: bytes) -> bytes:
@@ -139,7 +140,7 @@ def _open_label(process: ProcessPlan) -> bytes:
     return s.open_file("/proc/self/attr/apparmor/exec", os.O_WRONLY, LABEL) if process["apparmor"] else b""
 
 
-def _confine(process: ProcessPlan) -> bytes:
+def _apparmor_profile(process: ProcessPlan) -> bytes:
     return s.write(LABEL, b"exec " + process["apparmor"].encode()) if process["apparmor"] else b""
 
 
@@ -179,7 +180,8 @@ def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, inside: bool, wa
     load, rights = _filter(process["seccomp"], process["seccomp_flags"]), _rights(process)
     steps = [b"" if inside else _MAP_PID, _shed(limits, process["bounding"])]
     steps += load if early else b"", _AWAIT_ORDER if waits else b""
-    steps.append(_become(process["cwd"], process["uid"], process["gid"], tuple(process["groups"]), process["umask"]))
+    groups = tuple(process["groups"])
+    steps.append(_cwd_and_user(process["cwd"], process["uid"], process["gid"], groups, process["umask"]))
     if late and not process["no_new_privileges"]:
         kept = p.TO_FILTER | process["permitted"]
         steps.append(call("capset", k.CAPABILITY_HEADER, k.capability_sets(kept, kept, 0)))
@@ -207,7 +209,7 @@ def _shed(limits: tuple[tuple[int, int, int], ...], bounding: int) -> bytes:
 
 
 @lru_cache(maxsize=8)
-def _become(cwd: str, uid: int, gid: int, groups: tuple[int, ...], umask: int) -> bytes:
+def _cwd_and_user(cwd: str, uid: int, gid: int, groups: tuple[int, ...], umask: int) -> bytes:
     steps = [call("chdir", cwd), s.require_reachable_directory()]
     steps.append(call("setgroups", len(groups), struct.pack(f"{len(groups)}I", *map(s.unsigned, groups))))
     steps.append(call("setresgid", s.unsigned(gid), gid, gid))
