@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import os
 import signal
 
 import pytest
 import trio
 
 from engine.drivers.linux.runtime import connection, driver
+from engine.errors import PortError
 from tests.linux.runtime.test_ahead import until
 from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
 
@@ -76,3 +78,33 @@ async def test_requests_work_after_a_dismissal_that_could_not_be_sent(
     await port.runtime.signal("nobody", signal.SIGTERM)
     await until(lambda: port.runtime._connection.dismissed)
     await port.runtime.signal("nobody", signal.SIGTERM)
+
+
+async def test_a_request_that_finds_no_descriptor_does_not_keep_the_supervisor(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object) -> int:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(os, "memfd_create", fail)
+    with pytest.raises(PortError, match="Too many open files"):
+        await port.runtime.start(port.launch("true", env=(f"LARGE={'x' * 100_000}",)))
+    await until_dismissed(port)
+
+
+async def test_a_start_without_its_log_server_makes_no_scope(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The scope's placeholder would keep the supervisor, and its unit would hold up the next start."""
+    scopes: list[object] = []
+
+    async def start_scope(scope: object, *arguments: object, **options: object) -> None:
+        scopes.append(scope)
+
+    monkeypatch.setattr(driver.systemd, "start_scope", start_scope)
+    launch = port.launch("true", log_driver="syslog", log={"syslog-address": f"unix://{port.directory}/missing"})
+    launch.spec["linux"]["cgroupsPath"] = f"system.slice:docker:{launch.container_id}"
+    with pytest.raises(PortError, match="failed to initialize logging driver"):
+        await port.runtime.start(launch)
+    assert not scopes
+    await until_dismissed(port)

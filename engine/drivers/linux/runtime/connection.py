@@ -235,12 +235,13 @@ class Connection:
     def notify(self, verb: str, **arguments: Any) -> None:
         """Like `request`, for optional work: does not wait, and ignores the reply."""
         self._sequence += 1
-        data, fds, memory = wire.pack((self._sequence, verb, arguments))
+        memory = -1
         try:
+            data, fds, memory = wire.pack((self._sequence, verb, arguments))
             if self._sock is not None and not self._sending.locked():
                 self._sent_at_once(data, fds)
         except OSError:
-            pass  # `receive` gets the same error
+            pass  # a lost connection is noticed by `receive`
         finally:
             if memory >= 0:
                 os.close(memory)
@@ -271,8 +272,11 @@ class Connection:
             raise lost(verb)
         self._sequence += 1
         sequence, waiting = self._sequence, _Waiting()
+        try:
+            data, fds, memory = wire.pack((sequence, verb, arguments), fds)
+        except OSError as error:  # a large request needs a descriptor
+            raise PortError(verb, str(error), errno=error.errno or 0, fault=Fault.UNAVAILABLE) from error
         self._waiting[sequence] = waiting
-        data, fds, memory = wire.pack((sequence, verb, arguments), fds)
         try:
             if self._sending.locked() or not self._sent_at_once(data, fds):
                 async with self._sending:

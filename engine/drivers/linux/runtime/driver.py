@@ -239,7 +239,6 @@ class LinuxRuntime:
             spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
             compiled = self._compile(spec_filter) if spec_filter else Filter()
             native = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
-            native["placeholder"] = await self._scope(launch)
             prepared: ContainerPlan | ForeignPlan = native
         else:
             verb, prefix = "start_foreign", FOREIGN_PREFIX
@@ -258,6 +257,8 @@ class LinuxRuntime:
             raise plan.no_log(str(error)) from error
         try:
             log["handed"] = log_fd >= 0
+            if launch.runtime == "native":  # last, because only the supervisor's answer releases the scope
+                native["placeholder"] = await self._scope(launch)
             pid: int = await self._connection.request(verb, (*fds, log_fd) if log_fd >= 0 else fds, plan=prepared)
         except Refusal as refusal:
             await self._groups.leave_scope(launch.container_id)

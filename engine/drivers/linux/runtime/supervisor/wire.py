@@ -33,14 +33,18 @@ def decode(data: bytes) -> Any:
 
 
 def pack(value: Any, fds: tuple[int, ...] = ()) -> tuple[bytes, tuple[int, ...], int]:
-    """Return the packet, its descriptors, and a memory file to close after sending (or -1)."""
+    """Return the packet, its descriptors, and a memory file to close after sending (or -1). Raises OSError."""
     data = marshal.dumps(value, _VERSION)
     if len(data) <= INLINE_MAX:
         return b"I" + data, fds, -1
     memory = os.memfd_create("message", os.MFD_CLOEXEC)
     view = memoryview(data)
-    while view:
-        view = view[os.write(memory, view) :]
+    try:
+        while view:
+            view = view[os.write(memory, view) :]
+    except OSError:
+        os.close(memory)
+        raise
     return b"M", (memory, *fds), memory
 
 
