@@ -203,15 +203,17 @@ class Sessions:
 
     async def watch(self) -> None:
         """While this manager is the leader, report nodes that do not respond. After a change of leader, each has three
-        periods."""
+        periods, and so has a node that joins."""
         began, period_s = trio.current_time(), self.period_s
+        met = {node.id: began for node in self._manager.views.nodes}
         while True:
             await trio.sleep(min(period_s, WATCH_S))
             if period_s != self.period_s:
                 began, period_s = trio.current_time(), self.period_s
             oldest = trio.current_time() - MISSED_MAX * self.period_s
             for node in tuple(self._manager.views.nodes):
-                if node.id != self._manager.node_id and max(self._heard.get(node.id, 0.0), began) < oldest:
+                since = max(began, met.setdefault(node.id, trio.current_time()), self._heard.get(node.id, 0.0))
+                if node.id != self._manager.node_id and since < oldest:
                     await self._report_down(node)
 
     async def _report_down(self, node: NodeState) -> None:

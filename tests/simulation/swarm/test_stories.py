@@ -6,7 +6,7 @@ import math
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
@@ -18,6 +18,7 @@ from engine.api.shapes.swarm import local_info
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
+from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.manager import Manager
 from replay.cli import main as replay
 from replay.swarm.quorum import outages
@@ -377,3 +378,17 @@ async def test_a_worker_knows_its_managers_by_id(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     (known,) = local_info(worker.status, None, ())["RemoteManagers"]
     assert known == {"NodeID": manager.status.node_id, "Addr": worker.status.managers[0]}
+
+
+@given(1, others=1)
+async def test_a_new_node_has_three_periods_for_its_first_heartbeat(swarm: Swarm) -> None:
+    leader, new = swarm.hosts
+    await trio.sleep(20)
+    with patch.object(Agent, "_session", AsyncMock()):  # The node is admitted, and does not report.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(swarm.join, new, "Worker", leader)
+            await trio.sleep(5)
+            assert sorted(node.status.value for node in leader.manager.views.nodes) == ["ready", "unknown"]
+            await trio.sleep(4)
+            assert sorted(node.status.value for node in leader.manager.views.nodes) == ["down", "ready"]
+            nursery.cancel_scope.cancel()
