@@ -40,6 +40,7 @@ OLD_HISTORY = (
     "this node belongs to a history of the swarm that has ended: another manager went on alone. "
     "Leave the swarm and join it again"
 )
+REMOVED = "node {} is not part of this swarm: it was removed"
 HEAD_BYTES = 4
 READ_BYTES = 64 << 10
 

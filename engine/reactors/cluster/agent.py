@@ -21,6 +21,7 @@ from engine.peers.frames import (
     HEARTBEAT_S,
     OLD_HISTORY,
     ORDERS,
+    REMOVED,
     Frames,
     Heard,
     Orders,
@@ -77,6 +78,8 @@ class Agent:
         self._left: trio.Event | None = None
         self.ousted = False
         """Whether a manager of another history has refused this one."""
+        self.removed = False
+        """Whether a manager has refused this node because it was removed from the swarm."""
         self.forked = False
         """Whether the leader says that one of its managers has gone on alone."""
         self.trouble = ""
@@ -95,6 +98,8 @@ class Agent:
             except PortError as error:
                 self.trouble = error.message
                 self.ousted |= error.message == OLD_HISTORY
+                own = self._context.application.state(MEMBERSHIP, SELF)
+                self.removed |= error.message == REMOVED.format(own.node_id)
                 if error.message != last_warning and not self.ousted and not self._leaving.is_set():
                     logger.warning("no session with the swarm's leader: %s", error.message)
                 last_warning = error.message
@@ -162,7 +167,7 @@ class Agent:
                 return
             if orders.period_s != self._period_s:
                 self._pause.cancel()
-            self.trouble, self.ousted, self._period_s = "", False, orders.period_s
+            self.trouble, self.ousted, self.removed, self._period_s = "", False, False, orders.period_s
             self._tried_at.clear()
             self.manager_ids = orders.manager_ids
             await self._take(orders)

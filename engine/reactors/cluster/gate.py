@@ -23,6 +23,7 @@ from engine.peers.frames import (
     CALL,
     OLD_HISTORY,
     RAFT_MESSAGES,
+    REMOVED,
     WORKER_BYTES_MAX,
     Answer,
     AskRoot,
@@ -201,7 +202,7 @@ class Gate:
         if identity.cluster_id != self._manager.cluster_id:
             raise forbidden("this certificate is of another swarm")
         if self._manager.log.application.state(NODE, identity.node_id).status is NodeStatus.REMOVED:
-            raise forbidden(f"node {identity.node_id} is not part of this swarm: it was removed")
+            raise forbidden(REMOVED.format(identity.node_id))
         return identity
 
     def _check_manager(self, identity: Identity | None, history: str, sender: PeerID | None = None) -> None:

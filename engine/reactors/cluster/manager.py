@@ -31,7 +31,7 @@ from engine.eventlog.application import Committed
 from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.replicated import NO_LEADER, ClusterLog, Member
 from engine.peers.connections import PeerConnections
-from engine.peers.frames import OLD_HISTORY, ManagerKeys, Orders, PeerGone, RaftHello
+from engine.peers.frames import OLD_HISTORY, REMOVED, ManagerKeys, Orders, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
 from engine.peers.server import PeerServer
 from engine.planning.swarm import PORT, PREPARING, split_address
@@ -249,6 +249,8 @@ class Manager:
         """A problem for users; "" if there is none."""
         if self.log.node.disk_trouble:
             return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
+        if self.agent.removed:
+            return REMOVED.format(self.node_id)
         if self.log.leader is None:
             return OLD_HISTORY if self.agent.ousted else NO_LEADER
         forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked

@@ -18,7 +18,7 @@ from engine.aggregates.decider import Rejected
 from engine.aggregates.node import LEFT, SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import INT64_MAX, NodeDescription, NodeID
 from engine.errors import PortError
-from engine.peers.frames import HEARTBEAT_S, REPORT, Frames, Heard, Orders, PeerGone, Refused, Report
+from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Frames, Heard, Orders, PeerGone, Refused, Report
 from engine.peers.secure import SecureStream
 from engine.printable import printable
 
@@ -69,7 +69,7 @@ class Sessions:
             await frames.send(Refused("this manager does not lead the swarm", leader=manager.leader_address))
             return
         if manager.views.nodes.get(node_id) is None:
-            await frames.send(Refused(f"node {node_id} is not part of this swarm: it was removed"))
+            await frames.send(Refused(REMOVED.format(node_id)))
             return
         frames.bytes_max = REPORT_BYTES_MAX
         try:

@@ -392,3 +392,19 @@ async def test_a_new_node_has_three_periods_for_its_first_heartbeat(swarm: Swarm
             await trio.sleep(4)
             assert sorted(node.status.value for node in leader.manager.views.nodes) == ["down", "ready"]
             nursery.cancel_scope.cancel()
+
+
+@given(3)
+async def test_a_manager_that_was_removed_while_it_was_down_says_so(swarm: Swarm) -> None:
+    first, second, away = swarm.hosts
+    node_id = away.status.node_id
+    away.stay_down()
+    await swarm.set_role(node_id, "worker", first)
+    await trio.sleep(1)
+    await must(first, "DELETE", f"/nodes/{node_id}?force=1")
+    away.heal()
+    await trio.sleep(10)
+    second.stay_down()
+    for _ in range(10):  # also after an attempt that reaches nobody
+        assert away.status.error == f"node {node_id} is not part of this swarm: it was removed"
+        await trio.sleep(0.5)
