@@ -67,6 +67,8 @@ class Agent:
         self._pause = trio.CancelScope()
         self._tried_at: dict[str, float] = {}
         """When each address was last tried since the last orders. The next attempt takes the oldest."""
+        self._warned: dict[str, str] = {}
+        """By address, the last warning since the last orders."""
         self._leader = ""
         self._reported: tuple[str, ...] = ()
         """The managers in the last report."""
@@ -87,7 +89,6 @@ class Agent:
 
     async def run(self) -> None:
         """Run until cancelled, or until `say_goodbye`."""
-        last_warning = ""
         while not self._leaving.is_set():
             named, self._leader = self._leader, ""
             addresses = await self._managers()
@@ -100,9 +101,9 @@ class Agent:
                 self.ousted |= error.message == OLD_HISTORY
                 own = self._context.application.state(MEMBERSHIP, SELF)
                 self.removed |= error.message == REMOVED.format(own.node_id)
-                if error.message != last_warning and not self.ousted and not self._leaving.is_set():
+                if error.message != self._warned.get(address) and not self.ousted and not self._leaving.is_set():
                     logger.warning("no session with the swarm's leader: %s", error.message)
-                last_warning = error.message
+                self._warned[address] = error.message
             self._tried_at[address] = trio.current_time()
             if named or not self._leader:
                 await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
@@ -169,6 +170,7 @@ class Agent:
                 self._pause.cancel()
             self.trouble, self.ousted, self.removed, self._period_s = "", False, False, orders.period_s
             self._tried_at.clear()
+            self._warned.clear()
             self.manager_ids = orders.manager_ids
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate, orders.retired)

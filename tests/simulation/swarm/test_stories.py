@@ -408,3 +408,20 @@ async def test_a_manager_that_was_removed_while_it_was_down_says_so(swarm: Swarm
     for _ in range(10):  # also after an attempt that reaches nobody
         assert away.status.error == f"node {node_id} is not part of this swarm: it was removed"
         await trio.sleep(0.5)
+
+
+@given(3, 1)
+async def test_a_worker_warns_once_of_each_reason_while_the_swarm_has_no_leader(swarm: Swarm) -> None:
+    for host in swarm.hosts[:3]:
+        host.stay_down()
+    await trio.sleep(20)
+    with patch("engine.reactors.cluster.agent.logger") as logger:
+        await trio.sleep(20)
+    assert not logger.warning.called
+    swarm.heal()
+    await swarm.come_to_rest()
+    with patch("engine.reactors.cluster.agent.logger") as logger:
+        for host in swarm.hosts[:3]:
+            host.stay_down()
+        await trio.sleep(20)
+    assert all(host.address in str(logger.warning.call_args_list) for host in swarm.hosts[:3]), "a new outage is told"
