@@ -104,6 +104,11 @@ class SwarmStories:
         former = state_of(self.log, cluster.DECIDER, led.key, led.position - 1).leader
         if not former:
             return "It founded the swarm.", False
+        if any(
+            isinstance(one.event, cluster.ClusterForked) and one.event.position < led.position < one.position
+            for one in self.log.history(led.stream)
+        ):
+            return "It went on alone, by `swarm init --force-new-cluster`.", False
         state = state_of(self.log, node.DECIDER, former, led.position)
         if isinstance(led.event, cluster.ClusterLed) and led.event.node_id == former:
             return "It had led before, and was elected again after a restart or a time without a majority.", False

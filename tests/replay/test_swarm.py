@@ -13,7 +13,7 @@ from replay import logs
 from replay.report.serve import LivePage
 from tests.replay.conftest import Replay
 from tests.simulation.faults import SimulatedClock
-from tests.simulation.swarm.swarm import Swarm, must, play
+from tests.simulation.swarm.swarm import Swarm, addresses, must, play
 
 BEFORE, DURING = (str(SimulatedClock.BEGAN_NS // 10**9 + seconds) for seconds in (9, 19))
 
@@ -104,3 +104,29 @@ def test_the_page_groups_rows_by_node_and_says_who_led_when(replay: Replay, root
     assert {"node", "engine", "image"} <= {lane["kind"] for lane in lanes if lane["group"].startswith("node host1 ")}
     linked = [marks[failure["position"] - 1]["name"] for failure in picture["failures"]]
     assert linked == ["daemon.started", "node.went_down", "cluster.led"]
+
+
+async def split(swarm: Swarm) -> None:
+    """The third manager goes on alone, and the other two come back and elect a leader."""
+    first, second, survivor = swarm.hosts
+    await swarm.found(3)
+    await swarm.come_to_rest()
+    first.stay_down()
+    second.stay_down()
+    await trio.sleep(5)
+    await must(survivor, "POST", "/swarm/init", {**addresses(survivor), "ForceNewCluster": True})
+    swarm.heal()
+    await trio.sleep(10)
+
+
+@pytest.fixture(scope="module")
+def split_roots(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    return [host.disk for host in play(tmp_path_factory.mktemp("split"), 3, split).hosts]
+
+
+def test_a_leader_by_force_was_not_elected(replay: Replay, split_roots: list[Path]) -> None:
+    replay.path = split_roots[2]
+    assert "It went on alone, by `swarm init --force-new-cluster`." in replay("why", "swarm")
+    told = replay("why")
+    assert "made a new cluster by force" in told
+    assert "elected" not in told
