@@ -108,17 +108,18 @@ def _compare(arguments: argparse.Namespace, path: Path, other: Path, *, whole: b
     from replay.other_log import compare
 
     found = compare(path, other)
+    first, second = printable(str(path)), printable(str(other))
     if arguments.json:
         json.dump(plain(found), sys.stdout, indent=2)
         sys.stdout.write("\n")
     elif not found.position:
         same = "both logs are the same" if whole else "apart from the damage, the logs have the same seals"
-        sys.stdout.write(f"{same} up to @{found.compared}\n")
+        sys.stdout.write(f"{same} up to @{found.compared}: {first} and {second}\n")
     else:
         here, there = (printable(event) or "nothing" for event in (found.here, found.there))
-        sys.stdout.write(
-            f"the logs differ from @{found.position} on: {here} here, {there} in {printable(str(other))}\n"
-        )
+        if found.here and found.here == found.there:
+            there = "another event of that kind"
+        sys.stdout.write(f"the logs differ from @{found.position} on: {here} in {first}, {there} in {second}\n")
     return DAMAGED if found.position else WHOLE
 
 

@@ -130,3 +130,11 @@ def test_a_leader_by_force_was_not_elected(replay: Replay, split_roots: list[Pat
     told = replay("why")
     assert "made a new cluster by force" in told
     assert "elected" not in told
+
+
+def test_verify_names_the_logs_that_it_compares(replay: Replay, split_roots: list[Path]) -> None:
+    replay.path = split_roots[0]
+    first, second, survivor = (root / "cluster/events.db" for root in split_roots)
+    same, different = replay("verify", *(f"--log={root}" for root in split_roots)).splitlines()[-2:]
+    assert same.endswith(f": {first} and {second}")
+    assert different.endswith(f"cluster.led@1 in {first}, another event of that kind in {survivor}")
