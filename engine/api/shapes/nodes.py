@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from engine.aggregates.cluster import ClusterState
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.node import NodeState
 from engine.aggregates.values.cluster import Availability, CsiNode, NodeSpec, Role
@@ -33,7 +34,7 @@ def node_spec(body: NodeSpecBody) -> NodeSpec:
     return NodeSpec(name=body.name, labels=dict(body.labels or {}), role=role, availability=availability)
 
 
-def node(state: NodeState, *, leads: bool, reachable: bool) -> dict[str, Any]:
+def node(state: NodeState, cluster: ClusterState, *, leads: bool, reachable: bool) -> dict[str, Any]:
     """leads, reachable: only used for managers."""
     spec: dict[str, Any] = {"Name": state.spec.name} if state.spec.name else {}
     status: dict[str, Any] = {"State": state.status.value}
@@ -48,7 +49,7 @@ def node(state: NodeState, *, leads: bool, reachable: bool) -> dict[str, Any]:
             "Role": state.spec.role.value,
             "Availability": state.spec.availability.value,
         },
-        "Description": _description(state),
+        "Description": _description(state, cluster),
         "Status": {**status, "Addr": state.address},
     }
     if state.peer:
@@ -58,7 +59,7 @@ def node(state: NodeState, *, leads: bool, reachable: bool) -> dict[str, Any]:
     return shape
 
 
-def _description(state: NodeState) -> dict[str, Any]:
+def _description(state: NodeState, cluster: ClusterState) -> dict[str, Any]:
     said = state.description
     generic = {"GenericResources": generic_resources(said.generic_resources)} if said.generic_resources else {}
     engine: dict[str, Any] = {"EngineVersion": said.engine_version}
@@ -70,7 +71,7 @@ def _description(state: NodeState) -> dict[str, Any]:
         "Platform": {"Architecture": said.architecture, "OS": said.os},
         "Resources": {"NanoCPUs": said.nano_cpus, "MemoryBytes": said.memory_bytes, **generic},
         "Engine": engine,
-        "TLSInfo": tls(said.trust),
+        "TLSInfo": tls(said.trust, cluster),
         **({"CSIInfo": list(map(_csi, said.csi))} if said.csi else {}),
     }
 

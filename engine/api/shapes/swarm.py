@@ -198,14 +198,13 @@ def availability(text: str) -> Availability:
 
 def cluster(state: ClusterState) -> dict[str, Any]:
     """`ClusterInfo`, which does not include the join tokens."""
-    root, next_root = state.root, state.signing_root
-    assert root is not None, "the cluster is created"
-    assert next_root is not None
+    signing_root = state.signing_root
+    assert signing_root is not None, "the cluster is created"
     return {
         "ID": state.id,
         **meta(state.version, state.created_at, state.updated_at),
         "Spec": _spec(state.spec),
-        "TLSInfo": tls(next_root.trust) | {"TrustRoot": root.trust.certificate},
+        "TLSInfo": tls(signing_root.trust, state),
         "RootRotationInProgress": state.next_root is not None,
         "DefaultAddrPool": list(state.pools),
         "SubnetSize": state.subnet_size,
@@ -219,9 +218,11 @@ def matches_labels(wanted: Sequence[str], labels: Mapping[str, str]) -> bool:
     return all(name in labels and (not value or labels[name] == value) for name, _, value in pairs)
 
 
-def tls(trust: TrustRoot) -> dict[str, str]:
+def tls(trust: TrustRoot, state: ClusterState) -> dict[str, str]:
+    """trust: the issuer. As in Docker, the next root becomes the `TrustRoot` only when its rotation ends."""
+    shown = state.root.trust if state.root and state.next_root and trust == state.next_root.trust else trust
     return {
-        "TrustRoot": trust.certificate,
+        "TrustRoot": shown.certificate,
         "CertIssuerSubject": base64.b64encode(trust.subject).decode(),
         "CertIssuerPublicKey": base64.b64encode(trust.public_key).decode(),
     }

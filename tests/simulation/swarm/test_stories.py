@@ -425,3 +425,15 @@ async def test_a_worker_warns_once_of_each_reason_while_the_swarm_has_no_leader(
             host.stay_down()
         await trio.sleep(20)
     assert all(host.address in str(logger.warning.call_args_list) for host in swarm.hosts[:3]), "a new outage is told"
+
+
+@given(1, 2)
+async def test_only_the_node_that_holds_up_a_rotation_needs_one(swarm: Swarm) -> None:
+    """`docker node ls` says "Needs Rotation" of a node whose TLSInfo is not the swarm's."""
+    leader, _, away = swarm.hosts
+    node_id = away.status.node_id
+    away.stay_down()
+    await swarm.rotate("root", leader)
+    await trio.sleep(10)
+    wanted, listed = (await must(leader, "GET", "/swarm"))["TLSInfo"], await must(leader, "GET", "/nodes")
+    assert [node["ID"] for node in listed if node["Description"]["TLSInfo"] != wanted] == [node_id]
