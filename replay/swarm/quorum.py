@@ -5,20 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from engine.aggregates.decider import Recorded
-from engine.aggregates.membership import MembershipQuorumChanged
+from engine.aggregates.membership import MembershipLeft, MembershipQuorumChanged
 from replay.failures import Failure
 from replay.local_time import LocalTime, duration
 
 
 def outages(events: Iterable[Recorded]) -> list[Failure]:
     """Return one failure for each such time, oldest first."""
-    found = {}
+    found, lasts_since = {}, None
     for recorded in events:
-        if isinstance(event := recorded.event, MembershipQuorumChanged):
-            since = LocalTime(recorded.time_ns, yesterday=False).since(event.lost_at)
-            length = f" for {duration(recorded.time_ns - event.lost_at)}" if event.regained else ""
-            text = f"This manager reached no majority{length} from {since} on: it had no leader, and refused changes."
-            found[event.lost_at] = Failure(
-                position=recorded.position, time_ms=recorded.time_ns / 1e6, since_ms=event.lost_at / 1e6, text=text
-            )
+        match recorded.event:
+            case MembershipQuorumChanged(lost_at=lost_at, regained=regained):
+                found[lost_at] = _outage(recorded, lost_at, is_over=regained)
+                lasts_since = None if regained else lost_at
+            case MembershipLeft() if lasts_since is not None:
+                found[lasts_since] = _outage(recorded, lasts_since, is_over=True, then=" Then it left the swarm.")
+                lasts_since = None
     return list(found.values())
+
+
+def _outage(recorded: Recorded, lost_at: int, *, is_over: bool, then: str = "") -> Failure:
+    since = LocalTime(recorded.time_ns, yesterday=False).since(lost_at)
+    length = f" for {duration(recorded.time_ns - lost_at)}" if is_over else ""
+    text = f"This manager reached no majority{length} from {since} on: it had no leader, and refused changes.{then}"
+    return Failure(position=recorded.position, time_ms=recorded.time_ns / 1e6, since_ms=lost_at / 1e6, text=text)

@@ -437,3 +437,14 @@ async def test_only_the_node_that_holds_up_a_rotation_needs_one(swarm: Swarm) ->
     await trio.sleep(10)
     wanted, listed = (await must(leader, "GET", "/swarm"))["TLSInfo"], await must(leader, "GET", "/nodes")
     assert [node["ID"] for node in listed if node["Description"]["TLSInfo"] != wanted] == [node_id]
+
+
+@given(2)
+async def test_an_outage_ends_when_the_manager_leaves(swarm: Swarm) -> None:
+    dead, survivor = swarm.hosts
+    dead.stay_down()
+    await trio.sleep(20)
+    await must(survivor, "POST", "/swarm/leave?force=1")
+    [outage] = outages(survivor.engine.reactor_context.application.history("membership:self"))
+    assert "reached no majority for " in outage.text
+    assert outage.text.endswith("Then it left the swarm.")
