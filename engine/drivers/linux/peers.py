@@ -67,12 +67,8 @@ class Handshakes:
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_S)
-            with socket.socket(fileno=stream.socket.detach()) as plain:
-                plain.setblocking(False)
-                wrapped = self._last[1].wrap_socket(plain, server_side=self._server, do_handshake_on_connect=False)
-            owner = secure = TlsSocket(wrapped)
-            await secure.do_handshake()
-            return Channel(secure, wrapped.getpeercert(binary_form=True) or b"", local, remote)
+            owner = secure = TlsSocket(stream.socket, self._last[1], server=self._server)
+            return Channel(secure, await secure.do_handshake(), local, remote)
         except BaseException as error:
             await trio.aclose_forcefully(owner)
             if isinstance(error, trio.BrokenResourceError | OSError):

@@ -2,76 +2,127 @@
 
 `trio.SSLStream` works over any stream, and takes several turns of the event loop for each message. A commit of a swarm
 waits for two messages, so this one takes one turn to receive and, while the kernel has room, none to send.
+
+OpenSSL gets one record in each turn, and never the socket. It reads on until a record has data, so a stranger could
+keep it in one call with records that have none, such as changes of keys.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
 import ssl
-from collections.abc import Callable
-from functools import partial
-from socket import SO_ERROR, SOL_SOCKET
-from typing import TypeVar
+from collections.abc import Iterator
 
 import trio
 
+HEAD_BYTES = 5
+"""Of a record: its type, a version, and two bytes with its length (RFC 8446, 5.1)."""
 RECORD_BYTES = 16 << 10
 TURN_BYTES = 64 << 10
 """Other tasks run after this many bytes were sent."""
-T = TypeVar("T")
 
 
 class TlsSocket(trio.abc.Stream):
     """One task may send while another receives. Errors are those of trio's streams. A missing close_notify is an
-    ordinary end, because frames carry their length."""
+    ordinary end, because frames carry their length. plain: the socket, which this stream takes over."""
 
-    def __init__(self, socket: ssl.SSLSocket) -> None:
-        self._socket = socket
+    def __init__(self, plain: trio.socket.SocketType, context: ssl.SSLContext, *, server: bool) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
+        self._socket = socket.socket(fileno=plain.detach())
+        self._socket.setblocking(False)
+        self._head, self._missing = b"", 0
+        """Of the record that is arriving."""
         self._sending = False
         self._errno = 0
         self._unbroken_bytes = 0
 
-    async def do_handshake(self) -> None:
-        await self._when_possible(self._socket.do_handshake)
+    async def do_handshake(self) -> bytes:
+        """Return the other side's certificate (DER); b"" if it has shown none."""
+        with self._translated():
+            while True:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    self._tls.do_handshake()
+                    break
+                await self._flush()
+                await self._take_record()
+            await self._flush()
+            return self._tls.getpeercert(binary_form=True) or b""
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._sending:
             raise trio.BrokenResourceError("an earlier message was not sent to its end")
         self._sending, rest = True, memoryview(data)
-        while rest:
-            sent = await self._when_possible(partial(self._socket.send, rest[:TURN_BYTES]))
-            rest, self._unbroken_bytes = rest[sent:], self._unbroken_bytes + sent
-            if self._unbroken_bytes >= TURN_BYTES:
-                self._unbroken_bytes = 0
-                await trio.lowlevel.cancel_shielded_checkpoint()
+        with self._translated():
+            while rest:
+                sent = self._tls.write(rest[:RECORD_BYTES])
+                await self._flush()
+                rest, self._unbroken_bytes = rest[sent:], self._unbroken_bytes + sent
+                if self._unbroken_bytes >= TURN_BYTES:
+                    self._unbroken_bytes = 0
+                    await trio.lowlevel.cancel_shielded_checkpoint()
         self._sending = False
 
     async def wait_send_all_might_not_block(self) -> None:
         await trio.lowlevel.wait_writable(self._socket)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        if self._socket.fileno() < 0 or self._socket.pending():
+        with self._translated():
+            while self._outgoing.pending <= RECORD_BYTES:  # replies to requests for new keys go with the next message
+                try:
+                    if self._tls.pending():
+                        await trio.lowlevel.checkpoint()
+                    else:
+                        await self._take_record()
+                    return self._tls.read(min(max_bytes or RECORD_BYTES, RECORD_BYTES))
+                except ssl.SSLWantReadError:
+                    pass
+                except (EOFError, ssl.SSLZeroReturnError):
+                    return b""
+        raise trio.BrokenResourceError("it asks for new keys too often")
+
+    async def _take_record(self) -> None:
+        """Give OpenSSL what has arrived of one record. Raises EOFError and OSError."""
+        if self._socket.fileno() < 0:
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.wait_readable(self._socket)
-        return await self._when_possible(partial(self._socket.recv, min(max_bytes or RECORD_BYTES, RECORD_BYTES)))
+        with contextlib.suppress(BlockingIOError):
+            while len(self._head) < HEAD_BYTES:
+                self._head += self._take(HEAD_BYTES - len(self._head))
+                self._missing = int.from_bytes(self._head[3:], "big")
+            while self._missing:
+                self._missing -= len(self._take(self._missing))
+            self._head = b""
 
-    async def _when_possible(self, operation: Callable[[], T]) -> T:
+    def _take(self, size: int) -> bytes:
+        if not (data := self._socket.recv(size)):
+            raise OSError(self._errno, os.strerror(self._errno)) if self._errno else EOFError("it was closed")
+        self._incoming.write(data)
+        return data
+
+    async def _flush(self) -> None:
+        rest = memoryview(self._outgoing.read())
+        while rest:
+            try:
+                rest = rest[self._socket.send(rest) :]
+            except BlockingIOError:
+                await trio.lowlevel.wait_writable(self._socket)
+
+    @contextlib.contextmanager
+    def _translated(self) -> Iterator[None]:
         try:
-            while True:
-                # Python 3.11 reports the kernel's errors as an end of file. Callers tell a lost host by them.
-                self._errno = self._errno or self._socket.getsockopt(SOL_SOCKET, SO_ERROR)
-                try:
-                    if (result := operation()) or not self._errno:
-                        return result
-                    raise OSError(self._errno, os.strerror(self._errno))
-                except ssl.SSLWantReadError:
-                    wait = trio.lowlevel.wait_readable
-                except ssl.SSLWantWriteError:
-                    wait = trio.lowlevel.wait_writable
-                await wait(self._socket)
-        except (OSError, trio.BusyResourceError) as error:  # the second: a peer asks for new keys and reads nothing
+            yield
+        except (OSError, EOFError, trio.BusyResourceError) as error:
+            if isinstance(error, ssl.SSLError):
+                with contextlib.suppress(OSError):
+                    self._socket.send(self._outgoing.read())  # the alert that tells the other side why
+            elif isinstance(error, OSError):
+                # The kernel reports an error only once, maybe to the sender. Receivers tell a lost host by it.
+                self._errno = self._errno or error.errno or 0
             raise trio.BrokenResourceError(str(error)) from error
 
     async def aclose(self) -> None:
