@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 from engine.aggregates.values.cluster import ClusterID, NodeID, Role, TrustRoot, base36
 
@@ -185,15 +185,7 @@ def sign(
     peer: int = 0,
 ) -> bytes:
     """Return a node's certificate (PEM). Raises BadCertificate for an invalid request."""
-    try:
-        asked = x509.load_pem_x509_csr(request)
-        if not asked.is_signature_valid:
-            raise BadCertificate("the certificate request is not signed by its key")
-        public_key = asked.public_key()
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise BadCertificate("the certificate request can not be read") from error
-    if not isinstance(public_key, ec.EllipticCurvePublicKey):
-        raise BadCertificate("the key of a certificate request must be one of an elliptic curve")
+    public_key = _key_of_request(request)
     signer = x509.load_pem_x509_certificate(root.trust.certificate.encode())
     subject = x509.Name(
         [
@@ -222,13 +214,30 @@ def sign(
     return certificate.public_bytes(Encoding.PEM)
 
 
+def _key_of_request(request: bytes) -> ec.EllipticCurvePublicKey:
+    """The kind is checked before the key is loaded, which takes minutes for a Diffie-Hellman key. Raises
+    BadCertificate."""
+    try:
+        asked = x509.load_pem_x509_csr(request)
+        kind = asked.public_key_algorithm_oid  # type: ignore[attr-defined]  # missing in the library's stubs
+        is_of_curve = kind == PublicKeyAlgorithmOID.EC_PUBLIC_KEY
+        if is_of_curve and asked.is_signature_valid:
+            return cast(ec.EllipticCurvePublicKey, asked.public_key())
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+        raise BadCertificate("the certificate request can not be read") from error
+    if is_of_curve:
+        raise BadCertificate("the certificate request is not signed by its key")
+    raise BadCertificate("the key of a certificate request must be one of an elliptic curve")
+
+
 def check_request(request: bytes) -> None:
     """Check a node's request before an external CA sees it. Raises BadCertificate if it asks for any name or
     extension, which that CA might grant."""
+    _key_of_request(request)
     try:
         asked = x509.load_pem_x509_csr(request)
         plain = request.isascii() and request.count(b"-----BEGIN") == 1 and not asked.subject and not asked.attributes
-    except (ValueError, x509.InvalidVersion) as error:
+    except (ValueError, TypeError, KeyError) as error:
         raise BadCertificate("the certificate request can not be read") from error
     if not plain:
         raise BadCertificate("a certificate request must not ask for names or extensions")

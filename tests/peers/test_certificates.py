@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import datetime
+import time
 
 import pytest
 from cryptography import x509
@@ -105,3 +107,30 @@ def test_damaged_bytes_are_refused(noise: bytes, at: int, byte: int) -> None:
 
 def _sign(request: bytes) -> None:
     certificates.sign(ROOT, request, node_id="n", role=Role.WORKER, cluster_id="c", now=NOW, expiry_s=3600)
+
+
+def der(tag: int, *parts: bytes) -> bytes:
+    data = b"".join(parts)
+    size = len(data).to_bytes(1 + (len(data) > 255), "big")
+    return bytes((tag,)) + (bytes((0x80 + len(size),)) if len(data) > 127 else b"") + size + data
+
+
+def with_slow_key(kind: str, before: bytes, after: bytes = b"") -> bytes:
+    """Return PEM with a Diffie-Hellman key. Loading it tests a prime: this one for seconds, a longer for minutes."""
+    prime = der(2, (2**4423 - 1).to_bytes(553, "big"))
+    algorithm = der(0x30, der(6, bytes.fromhex("2a864886f70d010301")), der(0x30, prime, der(2, b"\2")))
+    key = der(0x30, algorithm, der(3, b"\0", der(2, b"\5")))
+    whole = base64.encodebytes(der(0x30, der(0x30, before, key, after), ECDSA, der(3, b"\0x"))).decode()
+    return f"-----BEGIN {kind}-----\n{whole}-----END {kind}-----\n".encode()
+
+
+ECDSA, NO_NAME = der(0x30, der(6, bytes.fromhex("2a8648ce3d040302"))), der(0x30)
+
+
+def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
+    request, began = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0)), time.thread_time()
+    for read in (_sign, certificates.check_request):
+        with pytest.raises(BadCertificate) as refusal:
+            read(request)
+        assert time.thread_time() - began < 0.2
+        assert "elliptic curve" in str(refusal.value)
