@@ -226,6 +226,8 @@ class Frames:
     async def receive(self, decoder: msgspec.msgpack.Decoder[T]) -> T:
         """Return the next message. Raises PeerGone, also for a message that is too long, invalid, or not allowed
         now."""
+        if self._read:  # It came with the last one. A thousand small ones at once would hold up the loop.
+            await trio.lowlevel.checkpoint()
         length = int.from_bytes(await self._take(HEAD_BYTES), "big")
         if length > self.bytes_max:
             raise PeerGone(f"a message of {length} bytes is longer than {self.bytes_max}")

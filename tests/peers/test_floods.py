@@ -9,10 +9,13 @@ import ssl
 import time
 from pathlib import Path
 
+import msgspec
 import trio
+import trio.testing
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from engine.aggregates.values.cluster import Role
+from engine.aggregates.values.cluster import NodeDescription, Role
+from engine.peers.frames import REPORT, Frames, Report
 from tests.peers.test_server import keys_of, served
 
 KEY_UPDATE = b"\x18\0\0\1\0\x16"
@@ -65,3 +68,13 @@ async def test_a_stranger_that_only_changes_its_keys_does_not_hold_up_the_loop(t
         await trio.to_thread.run_sync(flood, address)
         trio.lowlevel.remove_instrument(steps)
     assert steps.longest_s < 0.15
+
+
+async def test_frames_that_arrive_together_take_a_turn_each() -> None:
+    """One record holds a thousand of the smallest heartbeats, and a worker has 64 connections."""
+    ours, theirs = trio.testing.memory_stream_pair()
+    frames, report = Frames(ours), msgspec.msgpack.encode(["Report", {}, ""])
+    await theirs.send_all(1000 * (len(report).to_bytes(4, "big") + report))
+    for _ in range(1000):
+        with trio.testing.assert_checkpoints():
+            assert await frames.receive(REPORT) == Report(NodeDescription(), "")
