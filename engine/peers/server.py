@@ -93,12 +93,11 @@ class PeerServer:
 
     def _make_room(self) -> None:
         """End the oldest connection of the host that has most, and rather one that has not asked for anything. So a
-        host with many silent connections cannot lock the others out."""
+        host with many connections, silent or not, cannot lock the others out."""
         if len(self._strangers) < STRANGERS_MAX:
             return
-        candidates = [each for each in self._strangers if not each.has_asked] or self._strangers
-        host = Counter(each.host for each in candidates).most_common(1)[0][0]
-        ended = next(each for each in candidates if each.host == host)
+        counts = Counter(each.host for each in self._strangers)
+        ended = max(self._strangers, key=lambda each: (counts[each.host], not each.has_asked))
         self._forget(ended)
         ended.scope.cancel()
 

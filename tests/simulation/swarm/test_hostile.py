@@ -1,16 +1,20 @@
-"""What a node with a valid certificate cannot do to its swarm."""
+"""What a stranger, or a node with a valid certificate, cannot do to its swarm."""
 
 from __future__ import annotations
+
+import contextlib
 
 import pytest
 import trio
 
-from engine.aggregates.values.cluster import CsiNode, NodeDescription
+from engine.aggregates.membership import NodeAddresses
+from engine.aggregates.values.cluster import Availability, CsiNode, NodeDescription
+from engine.drivers.ports.peers import Credentials
 from engine.peers import certificates
-from engine.peers.frames import CALL_REPLY, ORDERS, CallsHello, PeerGone, Report, SessionHello
+from engine.peers.frames import CALL_REPLY, ORDERS, AskToJoin, CallsHello, PeerGone, Report, SessionHello
 from engine.peers.frames import Refused as RefusedFrame
 from engine.peers.secure import dial
-from engine.peers.server import CONNECTIONS_MAX
+from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
 from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.sessions import BURST
 from tests.simulation.swarm.hosts import Host
@@ -86,3 +90,36 @@ async def test_nobody_stores_what_clients_cannot_read(swarm: Swarm) -> None:
     await frames.aclose()
     with pytest.raises(Refused, match=r"400 .* cannot be negative"):
         await must(first, "POST", "/swarm/update?version=1", {"Raft": {"SnapshotInterval": -1}})
+
+
+@given(2, others=1)
+async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: Swarm) -> None:
+    """Without a majority, a request to join waits for seconds before its token is looked at."""
+    first, second, stranger = swarm.hosts
+    addresses = NodeAddresses(listen="", advertise="", local="")
+    own = identity_of(second).credentials
+    second.freeze()
+
+    async def ask() -> None:
+        with contextlib.suppress(PeerGone):
+            frames = (await dial(stranger.peers, (first.address, 2377), Credentials())).frames
+            async with contextlib.aclosing(frames):
+                await frames.send(AskToJoin("", b"", addresses, Availability.ACTIVE))
+                await frames.receive(ORDERS)
+
+    async def flood() -> None:
+        while True:
+            nursery.start_soon(ask)
+            await trio.sleep(0.005)
+
+    await trio.sleep(3)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(flood)
+        await trio.sleep(2 * STRANGERS_MAX * 0.005)
+        for _ in range(5):
+            frames = (await dial(second.peers, (first.address, 2377), own)).frames
+            async with contextlib.aclosing(frames):
+                await trio.sleep(0.02)  # the handshake of a manager that is further away
+                await frames.send(SessionHello())
+                await frames.receive(ORDERS)
+        nursery.cancel_scope.cancel()
