@@ -28,6 +28,8 @@ from engine.aggregates.values.cluster import ClusterID, NodeID, Role, TrustRoot,
 ROOT_NAME = "swarm-ca"
 ROOT_DAYS = 20 * 365
 ROOT_DAYS_MIN = 365
+ROOT_BYTES_MAX = 6 << 10
+"""As PEM. Each heartbeat has the root and its subject, and a heartbeat that is too long ends its session."""
 RSA_BITS_MIN, CURVE_BITS_MIN = 2048, 256
 BACKDATED = datetime.timedelta(hours=1)
 """Certificates are valid from this long before their creation, because clocks of nodes differ."""
@@ -35,6 +37,25 @@ DIGEST_DIGITS, SECRET_DIGITS, SECRET_BYTES = 50, 25, 16
 ROLE_NAMES = {Role.MANAGER: "swarm-manager", Role.WORKER: "swarm-worker"}
 _TOKEN = re.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})", re.ASCII)
 _BOTH_SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+_SIGNING_KINDS = (
+    PublicKeyAlgorithmOID.EC_PUBLIC_KEY,
+    PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
+    PublicKeyAlgorithmOID.RSASSA_PSS,
+    PublicKeyAlgorithmOID.ED25519,
+    PublicKeyAlgorithmOID.ED448,
+)
+_MAY_BE_CRITICAL = (
+    x509.BasicConstraints
+    | x509.KeyUsage
+    | x509.ExtendedKeyUsage
+    | x509.SubjectAlternativeName
+    | x509.NameConstraints
+    | x509.CertificatePolicies
+    | x509.PolicyConstraints
+    | x509.InhibitAnyPolicy
+    | x509.CRLDistributionPoints
+)
+"""OpenSSL refuses a certificate with another critical extension."""
 _SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
@@ -88,8 +109,9 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
         raise BadCertificate("if a signing CA key is provided, the signing CA cert must also be provided")
     try:
         read = x509.load_pem_x509_certificates(certificate.encode())
-        private = serialization.load_pem_private_key(key.encode(), None) if key else None
-        trust, flaw = _trust(read[0]), _flaw_of_root(read[0], now)
+        flaw = _flaw_of_root(read[0], now)
+        trust = TrustRoot() if flaw else _trust(read[0])
+        private = serialization.load_pem_private_key(key.encode(), None) if key and not flaw else None
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension) as error:
         raise BadCertificate("could not parse the desired CA certificate") from error
     if len(read) != 1:
@@ -110,6 +132,10 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
 def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
     """Return why TLS would refuse what this root signs; "" if it would not. A rotation to such a root would succeed
     over the open connections, and afterwards no node could connect."""
+    if root.public_key_algorithm_oid not in _SIGNING_KINDS:  # first: see `_key_of_request`
+        return "has a kind of key that cannot sign"
+    if len(root.public_bytes(Encoding.PEM)) > ROOT_BYTES_MAX:
+        return f"is longer than {ROOT_BYTES_MAX} bytes"
     is_authority = False
     for extension in root.extensions:
         match extension.value:
@@ -119,7 +145,9 @@ def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
                 return "may not sign certificates"
             case x509.NameConstraints(permitted_subtrees=[_, *_]):
                 return "must not constrain names"
-            case x509.UnrecognizedExtension() if extension.critical:
+            case x509.NameConstraints(excluded_subtrees=[*names]) if any(map(_may_cover_a_node, names)):
+                return "must not constrain names"
+            case other if extension.critical and not isinstance(other, _MAY_BE_CRITICAL):
                 return "has an unknown critical extension"
     match root.public_key():
         case rsa.RSAPublicKey(key_size=bits) if bits < RSA_BITS_MIN:
@@ -131,6 +159,11 @@ def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
     if not _serves_both_sides(root):
         return "must allow server and client authentication"
     return "" if is_authority else "is not that of a CA"
+
+
+def _may_cover_a_node(name: x509.GeneralName) -> bool:
+    """The DNS names of nodes have no dot."""
+    return isinstance(name, x509.DirectoryName) or (isinstance(name, x509.DNSName) and "." not in name.value)
 
 
 def _serves_both_sides(certificate: x509.Certificate) -> bool:

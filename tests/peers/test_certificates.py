@@ -84,6 +84,9 @@ def test_a_root_under_which_no_node_could_connect_is_refused() -> None:
         ((IS_CA, x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), {}, "client authentication"),
         ((IS_CA, x509.NameConstraints([x509.DNSName("example.org")], None)), {}, "constrain names"),
         ((IS_CA, x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3"), b"")), {}, "unknown critical"),
+        ((IS_CA, x509.NameConstraints(None, [x509.DNSName("")])), {}, "constrain names"),
+        ((IS_CA, x509.IssuerAlternativeName([x509.DNSName("example.org")])), {}, "unknown critical"),
+        ((IS_CA, x509.SubjectAlternativeName([x509.DNSName("example.org")] * 1000)), {}, "is longer than"),
         ((IS_CA,), {"key": ec.generate_private_key(ec.SECP224R1())}, "at least 256 bits"),
         ((IS_CA,), {"begins_in_days": 1}, "not valid yet"),
     ):
@@ -134,3 +137,11 @@ def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
             read(request)
         assert time.thread_time() - began < 0.2
         assert "elliptic curve" in str(refusal.value)
+
+
+def test_the_key_of_a_root_is_not_loaded_unless_it_can_sign() -> None:
+    times = der(0x30, der(0x17, b"250101000000Z"), der(0x17, b"450101000000Z"))
+    root, began = with_slow_key("CERTIFICATE", der(2, b"\1") + ECDSA + NO_NAME + times + NO_NAME), time.thread_time()
+    with pytest.raises(BadCertificate, match="cannot sign"):
+        certificates.root_of(root.decode(), "", NOW)
+    assert time.thread_time() - began < 0.2
