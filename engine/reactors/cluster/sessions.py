@@ -33,6 +33,7 @@ GATHER_S_PER_NODE = 0.0002
 BATCHES = 5
 """Nodes are told to report at this many moments of each period, because waking up costs more than a heartbeat."""
 REPORT_BYTES_MAX = 16 << 10
+NAME_LENGTH_MAX = 255
 BURST, REFILL_S = 30, 10.0
 """A node may cause this many events and certificates at once, and then one in this time: all managers keep them."""
 WATCH_S = 1.0
@@ -148,7 +149,7 @@ class Sessions:
             await self._execute(ReportNodeDown(node_id=node_id, at=at, message=LEFT if report.has_left else STOPPED))
             return True
         node = self._manager.views.nodes.get(node_id)
-        description, address = _presentable(report.description), printable(report.address)
+        description, address = _presentable(report.description), printable(report.address[:NAME_LENGTH_MAX])
         said = (NodeStatus.READY, description, address)
         if (
             node is not None
@@ -226,8 +227,8 @@ def _presentable(said: NodeDescription) -> NodeDescription:
     """One node must neither make `docker node ls` fail nor write rows of its own into it."""
     return replace(
         said,
-        hostname=printable(said.hostname),
-        engine_version=printable(said.engine_version),
+        hostname=printable(said.hostname[:NAME_LENGTH_MAX]),
+        engine_version=printable(said.engine_version[:NAME_LENGTH_MAX]),
         nano_cpus=min(said.nano_cpus, INT64_MAX),
         memory_bytes=min(said.memory_bytes, INT64_MAX),
         generic_resources={kind: min(amount, INT64_MAX) for kind, amount in said.generic_resources.items()},

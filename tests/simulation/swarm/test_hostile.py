@@ -123,3 +123,15 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
                 await frames.send(SessionHello())
                 await frames.receive(ORDERS)
         nursery.cancel_scope.cancel()
+
+
+@given(1, 1)
+async def test_a_long_name_is_cut_before_it_is_escaped(swarm: Swarm) -> None:
+    """Escaping costs time for each character of each heartbeat, and makes the text four times as long."""
+    (first, worker), long = swarm.hosts, "\1" * 5000
+    async with contextlib.aclosing((await identity_of(worker).dial(first.address)).frames) as frames:
+        await frames.send(SessionHello())
+        await frames.send(Report(NodeDescription(hostname=long, engine_version=long), long))
+        await trio.sleep(0.05)
+    node = first.manager.views.nodes.find(worker.status.node_id)
+    assert {node.description.hostname, node.description.engine_version, node.address} == {r"\x01" * 255}
