@@ -19,7 +19,7 @@ from engine.drivers.ports.peers import Credentials, PeerGone, PeerNetwork
 from engine.errors import PortError
 from engine.peers import certificates
 from engine.peers.certificates import ROLE_NAMES, BadCertificate, Root
-from engine.planning.swarm import ca_address
+from engine.planning.swarm import ca_address, join_address
 
 ANSWER_S = 5.0
 REPLY_BYTES_MAX = 1 << 20
@@ -82,7 +82,8 @@ class ExternalSigner:
                 RecursionError,
             ) as error:
                 failure = str(error)[:300]
-            failures.append(f"{url}: {failure}")
+            # Nodes that join read this, and the rest of the URL may have a password or a token.
+            failures.append(f"{join_address(*ca_address(url)[:2])}: {failure}")
         raise PortError("sign a certificate", f"no external CA has signed ({'; '.join(failures)})")
 
     async def _post(self, url: str, body: bytes) -> bytes:

@@ -110,3 +110,15 @@ async def test_no_reply_and_no_request_is_more_than_an_error(swarm: Swarm) -> No
             with contextlib.suppress(PortError):
                 signed = await authority.sign("n", 0, certificates.request_of(key))
                 assert certificates.signer_of(signed, [ROOT.trust.certificate]) == ROOT.trust
+
+
+@given(1, others=1)
+async def test_a_node_that_cannot_join_is_not_told_the_secrets_in_the_url_of_the_ca(swarm: Swarm) -> None:
+    first, new = swarm.hosts
+    async with cfssl(swarm):
+        await go_external(swarm)
+        url = f"https://user:hidden@{ADDRESS}/sign?token=hidden"
+        await configure(swarm, ExternalCAs=[{"Protocol": "cfssl", "URL": url}])
+    with pytest.raises(Refused, match="no external CA has signed") as refusal:
+        await swarm.join(new, "Worker", first)
+    assert "hidden" not in str(refusal.value)
