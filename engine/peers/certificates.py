@@ -316,7 +316,7 @@ def identity_of(certificate: bytes) -> Identity:
             read.not_valid_after_utc,
             int(values.get(NameOID.SERIAL_NUMBER, 0)),
         )
-    except (ValueError, KeyError, StopIteration, UnsupportedAlgorithm) as error:
+    except (ValueError, TypeError, KeyError, StopIteration, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise BadCertificate("this is no certificate of a node") from error
 
 

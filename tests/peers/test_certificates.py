@@ -145,3 +145,12 @@ def test_the_key_of_a_root_is_not_loaded_unless_it_can_sign() -> None:
     with pytest.raises(BadCertificate, match="cannot sign"):
         certificates.root_of(root.decode(), "", NOW)
     assert time.thread_time() - began < 0.2
+
+
+def test_the_certificate_of_an_unverified_server_is_at_most_refused() -> None:
+    """A node that joins reads it before it has a root."""
+    plain = x509.load_pem_x509_certificate(signed()).public_bytes(serialization.Encoding.DER)
+    version, name = b"\xa0\3\2\1", b"\6\3\x55\4\x0b"
+    for old, new in ((version + b"\2", version + b"\7"), (name + b"\x0c\x0cs", name + b"\3\x0c\0")):
+        with pytest.raises(BadCertificate):
+            certificates.identity_of(plain.replace(old, new))
