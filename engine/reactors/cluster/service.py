@@ -55,6 +55,7 @@ from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.tasks import log_failure
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
+    from engine.peers.certificates import Root
     from engine.peers.frames import Orders
     from engine.reactors.cluster.description import SelfDescription
     from engine.reactors.cluster.identity import NodeIdentity
@@ -204,6 +205,7 @@ class SwarmService:
         if self._part is not None and self.manager.views.nodes.get(own.node_id) is None:
             raise Rejected(Reason.UNAVAILABLE, "this manager has not received the swarm's log, and cannot go on alone")
         request.spec.check()
+        self._root_of(request)
         interfaces = await self._networks.interfaces()
         addresses = await addresses_after_fork(self._context.ports.peers, own.addresses, request.addresses, interfaces)
         history = self._context.entropy.token(HISTORY_BYTES).hex()
@@ -371,15 +373,21 @@ class SwarmService:
             addresses=addresses,
         )
 
-    async def _found(self, request: InitSwarm, joined: ReportJoined, cause: Cause) -> None:
+    def _root_of(self, request: InitSwarm) -> Root:
+        """Return the user's root, or a new one. Raises Rejected."""
         from engine.peers import certificates
-        from engine.reactors.cluster.identity import NodeIdentity, first_keys, utc
+        from engine.reactors.cluster.identity import utc
 
-        now, brought = utc(joined.at), request.signing_root
+        brought = request.signing_root
         try:
-            root = certificates.root_of(brought.certificate, brought.key, now)
+            return certificates.root_of(brought.certificate, brought.key, utc(self._context.clock.now_ns()))
         except certificates.BadCertificate as error:
             raise Rejected(Reason.INVALID, str(error)) from error
+
+    async def _found(self, request: InitSwarm, joined: ReportJoined, cause: Cause) -> None:
+        from engine.reactors.cluster.identity import NodeIdentity, first_keys, utc
+
+        now, root = utc(joined.at), self._root_of(request)
         if not root.key:
             raise Rejected(Reason.INVALID, NO_ROOT_KEY)
         keys = first_keys(self._context.entropy, root, joined.node_id, joined.cluster_id, now)

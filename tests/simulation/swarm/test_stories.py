@@ -182,6 +182,8 @@ async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_giv
     await only.peers.listen(only.address, 3000)
     with pytest.raises(Refused, match="address already in use"):
         await go_on_alone(only, ListenAddr=f"{only.address}:3000", AdvertiseAddr="")
+    with pytest.raises(Refused, match="could not parse the desired CA"):
+        await go_on_alone(only, Spec={"CAConfig": {"SigningCACert": "rubbish"}})
     assert not only.manager.history
     await go_on_alone(only, AutoLockManagers=True)
     await go_on_alone(only, Spec={"Orchestration": {"TaskHistoryRetentionLimit": 9}})
