@@ -144,7 +144,7 @@ def leaving_manager(reachable: int, unreachable: int) -> str:
 def address_pools(request: InitSwarm) -> tuple[tuple[str, ...], int]:
     """Return (pools, subnet size) for the cluster's networks. Raises Rejected."""
     size = request.subnet_size or DEFAULT_SUBNET_SIZE
-    if request.pools and size > SUBNET_SIZE_MAX:
+    if not 0 < size <= (SUBNET_SIZE_MAX if request.pools else ipaddress.IPV4LENGTH):
         raise Rejected(Reason.SYSTEM, f"subnet size is out of range: {size}")
     for pool in request.pools:
         try:

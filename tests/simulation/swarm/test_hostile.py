@@ -18,7 +18,7 @@ from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
 from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.sessions import BURST
 from tests.simulation.swarm.hosts import Host
-from tests.simulation.swarm.swarm import Refused, Swarm, must
+from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
 from tests.simulation.swarm.test_stories import given
 
 
@@ -96,7 +96,7 @@ async def test_nobody_stores_what_clients_cannot_read(swarm: Swarm) -> None:
 async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: Swarm) -> None:
     """Without a majority, a request to join waits for seconds before its token is looked at."""
     first, second, stranger = swarm.hosts
-    addresses = NodeAddresses(listen="", advertise="", local="")
+    nowhere = NodeAddresses(listen="", advertise="", local="")
     own = identity_of(second).credentials
     second.freeze()
 
@@ -104,7 +104,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
         with contextlib.suppress(PeerGone):
             frames = (await dial(stranger.peers, (first.address, 2377), Credentials())).frames
             async with contextlib.aclosing(frames):
-                await frames.send(AskToJoin("", b"", addresses, Availability.ACTIVE))
+                await frames.send(AskToJoin("", b"", nowhere, Availability.ACTIVE))
                 await frames.receive(ORDERS)
 
     async def flood() -> None:
@@ -135,3 +135,11 @@ async def test_a_long_name_is_cut_before_it_is_escaped(swarm: Swarm) -> None:
         await trio.sleep(0.05)
     node = first.manager.views.nodes.find(worker.status.node_id)
     assert {node.description.hostname, node.description.engine_version, node.address} == {r"\x01" * 255}
+
+
+@given(1, others=1)
+async def test_a_subnet_size_is_checked_without_pools_too(swarm: Swarm) -> None:
+    new = swarm.hosts[1]
+    for size in (33, -1):
+        with pytest.raises(Refused, match="subnet size is out of range"):
+            await must(new, "POST", "/swarm/init", {**addresses(new), "SubnetSize": size})
