@@ -381,8 +381,7 @@ class ClusterLog:
     # -- membership: on the leader, one manager at a time --------------------------------------------------------------
 
     async def add_learner(self, peer: PeerID) -> None:
-        """A new manager gets the log and does not count yet. Also a voter that is demoted: see `remove`."""
-        await self._let_another_lead(peer)
+        """A new manager gets the log and does not count yet."""
         await self.node.change(Change(ChangeKind.ADD_LEARNER, peer))
 
     async def promote(self, peer: PeerID) -> None:
@@ -393,9 +392,6 @@ class ClusterLog:
     async def remove(self, peer: PeerID) -> None:
         """The member is gone for good; its number is never used again. A leader hands over first, and NotLeading is
         raised. Only if nobody takes over, it removes itself."""
-        await self._let_another_lead(peer)
-        await self.node.change(Change(ChangeKind.REMOVE, peer))
-
-    async def _let_another_lead(self, peer: PeerID) -> None:
         if peer == self.id:
             await self.node.hand_over()
+        await self.node.change(Change(ChangeKind.REMOVE, peer))

@@ -1,7 +1,7 @@
 """The messages between nodes of a cluster: frames with a length of four bytes, and msgpack.
 
 Owns the messages and their limits. The first frame of a connection defines its purpose. Frames of unknown nodes are
-small, and each wait has a deadline. Does not know how a response is decided.
+small. `send` and `receive` have no deadline; their callers set one. Does not know how a response is decided.
 
 | first frame | sender | then |
 |---|---|---|

@@ -1,6 +1,6 @@
 """A manager as the cluster's certificate authority: it signs with the root's key from the log, or asks an external CA.
 
-Does not know: which nodes may have a certificate (gate.py, sessions.py). Source of the messages: swarmkit
+Does not know: which nodes may have a certificate (peer_requests.py, sessions.py). Source of the messages: swarmkit
 manager/controlapi/ca_rotation.go.
 """
 

@@ -1,4 +1,4 @@
-"""A node's request to join a cluster (gate.py is the other side), and the trial of its addresses.
+"""A node's request to join a cluster (peer_requests.py is the other side), and the trial of its addresses.
 
 The node gets the root certificate over a connection that it cannot verify yet, and compares its digest with the one in
 the join token. Everything else uses a second connection, to a manager whose certificate that root has signed.

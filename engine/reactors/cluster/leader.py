@@ -132,9 +132,11 @@ class LeaderDuties:
         # This node comes last, because a leader that becomes a worker hands over its duties.
         nodes = sorted(self._manager.views.nodes, key=lambda node: node.id == self._manager.node_id)
         steps = [await self._settle_manager(node) for node in nodes]
+        # No command leaves a member without a node. If a damaged log has one, it must not count for the majority.
         strangers = set(log.node.configuration.members) - {node.peer for node in self._manager.views.nodes}
         if strangers and nodes:
             await log.remove(min(strangers))
+            return Step.CHANGED
         return max(steps, default=Step.NOTHING)
 
     async def _settle_manager(self, node: NodeState) -> Step:

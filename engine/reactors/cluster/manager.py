@@ -44,10 +44,10 @@ from engine.reactors.base import ReactorContext
 from engine.reactors.cluster import ids
 from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.authority import Authority
-from engine.reactors.cluster.gate import Gate
 from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
+from engine.reactors.cluster.peer_requests import PeerRequests
 from engine.reactors.cluster.sessions import Sessions
 from engine.reactors.cluster.settings import Settings
 from engine.reactors.services.manager_side import ManagerServices
@@ -122,7 +122,7 @@ class Manager:
         """Take part in the cluster during the block; afterwards another manager becomes the leader. Raises PortError if
         the log or the port cannot be used."""
         listener = await self._context.ports.peers.listen(*split_address(self.addresses.listen, PORT))
-        server = PeerServer(lambda: self.identity.credentials, Gate(self))
+        server = PeerServer(lambda: self.identity.credentials, PeerRequests(self))
         async with contextlib.aclosing(listener), trio.open_nursery() as network:
             await network.start(self.connections.run)
             async with self.log.running(), trio.open_nursery() as serving:

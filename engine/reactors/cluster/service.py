@@ -98,8 +98,9 @@ class SwarmService:
         self._networks = networks
         self._support = support
         self.guests: Guests | None = None
-        self.router: Router | None = None
         """Attaches plain containers to the cluster's networks, while this node takes part."""
+        self.router: Router | None = None
+        """Keeps this node's networks and tunnels, for the same time."""
         self._turn = trio.Lock()
         """Held while this node's role is changed."""
         self._nursery: trio.Nursery
@@ -124,7 +125,7 @@ class SwarmService:
         """The engine stops: another manager immediately becomes the leader, and the others are informed."""
         with trio.move_on_after(STOP_S):
             async with self._turn:
-                await self._stop(for_good=True)
+                await self._stop(goodbye=True)
 
     async def teardown(self) -> None:
         """After `stop`: remove the tunnels, the mesh and the files of tasks, as a reboot would."""
@@ -286,7 +287,7 @@ class SwarmService:
 
     async def _leave(self, cause: Cause) -> None:
         await self._context.application.execute(LeaveCluster(at=self._context.clock.now_ns()), cause=cause)
-        await self._stop(for_good=True)
+        await self._stop(goodbye=True)
         await self._clear()
 
     async def _clear(self) -> None:
@@ -491,9 +492,9 @@ class SwarmService:
             if self._part is None and self._error and self._membership.joined:
                 await self._resume(unlock_key)
 
-    async def _stop(self, *, for_good: bool = False) -> None:
-        """for_good: the node does not come back at once in another role, so the leader reports it down."""
-        if for_good and self._part is not None:
+    async def _stop(self, *, goodbye: bool = False) -> None:
+        """goodbye: tell the leader, which reports the node down. Not if it comes back at once in another role."""
+        if goodbye and self._part is not None:
             await self._part.agent.say_goodbye()
         if self._part is not None:
             self._stopping.set()

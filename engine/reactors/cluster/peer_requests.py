@@ -57,7 +57,7 @@ def forbidden(words: str) -> PortError:
     return PortError("answer another node", words, fault=Fault.FORBIDDEN)
 
 
-class Gate:
+class PeerRequests:
     """Implements `Handler` for connections."""
 
     def __init__(self, manager: Manager) -> None:
