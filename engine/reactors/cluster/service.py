@@ -224,8 +224,9 @@ class SwarmService:
         return own.node_id
 
     async def join(self, request: JoinSwarm, cause: Cause) -> None:
-        """Return when this node is part of the cluster. Raises Rejected and PortError. Then nothing has changed, except
-        after 20 s: the node then keeps trying."""
+        """Return when this node is part of the cluster. Raises Rejected and PortError. This node is then in no
+        cluster, although the cluster may list it. But if it was admitted and then fails or waits for 20 s, it stays a
+        member and keeps trying."""
         from engine.reactors.cluster.joining import ask_to_join
 
         async with self._turn:
@@ -254,6 +255,8 @@ class SwarmService:
                     raise Rejected(Reason.SYSTEM, words)
         with trio.move_on_at(deadline):
             await self._prepared()
+        if self._error:
+            raise Rejected(Reason.SYSTEM, self._error)
         if self.status.state is LocalState.PENDING:
             raise Rejected(Reason.UNAVAILABLE, JOIN_LATE)
 

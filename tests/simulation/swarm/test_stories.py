@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
@@ -15,11 +16,13 @@ from engine.aggregates.cluster import ClusterForked
 from engine.aggregates.decider import Recorded
 from engine.aggregates.node import NodeWentDown, ReportNodeDown
 from engine.api.shapes.swarm import local_info
+from engine.errors import PortError
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
 from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.manager import Manager
+from engine.reactors.cluster.worker import Worker
 from replay.cli import main as replay
 from replay.swarm.quorum import outages
 from tests.simulation.lives import Cut
@@ -450,3 +453,22 @@ async def test_an_outage_ends_when_the_manager_leaves(swarm: Swarm) -> None:
     [outage] = outages(survivor.engine.reactor_context.application.history("membership:self"))
     assert "reached no majority for " in outage.text
     assert outage.text.endswith("Then it left the swarm.")
+
+
+@given(1, others=1)
+async def test_a_join_does_not_succeed_if_the_node_fails_after_its_admission(swarm: Swarm) -> None:
+    async def fail() -> None:
+        await trio.sleep(1)
+        raise PortError("take part", "no space left on device")
+
+    @contextlib.asynccontextmanager
+    async def failing(worker: Worker) -> AsyncIterator[Worker]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            yield worker
+
+    leader, new = swarm.hosts
+    with patch.object(Worker, "running", failing), pytest.raises(Refused, match="500 no space left on device"):
+        await swarm.join(new, "Worker", leader)
+    await trio.sleep(10)
+    assert new.status.state.value == "active"
