@@ -45,7 +45,9 @@ class TlsNetwork:
             cause = error.__cause__ or error
             if isinstance(cause, BaseExceptionGroup):
                 cause = cause.exceptions[0]
-            raise PeerGone(f"{host}:{port} can not be reached: {cause}") from error
+            number = getattr(cause, "errno", None) or 0  # a resolver's numbers are negative
+            reason = os.strerror(number).lower() if number > 0 else cause
+            raise PeerGone(f"{host}:{port} can not be reached: {reason}") from error
         return await self._client.secure(stream, credentials)
 
 
