@@ -56,4 +56,5 @@ def test_the_page_works_as_it_is_written(folder: Path) -> None:
     assert "now a manager" in done.stdout
     assert done.stdout.count("joined a swarm as a manager") == 2
     assert "both logs are the same" in done.stdout
+    assert "It went on alone" in done.stdout
     assert list(folder.glob("tmp.*")) == []
