@@ -159,7 +159,8 @@ class Chart {
 
   // Of several events within a pixel, one is drawn, and each failure.
   dots(row) {
-    const numbers = this.byRow[row], pen = this.pen, y = this.py(row);
+    const below = this.picture.lanes[this.rows[row]].kind === "swarm" ? 10 : 0; // its middle has the leaders' names
+    const numbers = this.byRow[row], pen = this.pen, y = this.py(row) + below;
     let before = -9;
     for (let place = this.first(numbers, this.offset - 0.01 / this.zoom); place < numbers.length; place++) {
       const number = numbers[place], mark = this.marks[number], x = this.px(number), chosen = number === this.chosen;
