@@ -206,16 +206,15 @@ class Connection:
     async def receive(self, on_push: Callable[[str, Any], None]) -> None:
         """Read until the supervisor closes the connection. Replies wake their requests; pushed messages go to
         `on_push`."""
-        sock = self._sock
+        sock, raw = self._sock, self._raw
         assert sock is not None
+        assert raw is not None
         try:
             while True:
-                data, messages, _, _ = await sock.recvmsg(
-                    wire.INLINE_MAX + 4096, socket.CMSG_SPACE(wire.FDS_MAX * 4), socket.MSG_CMSG_CLOEXEC
-                )
-                if not data:
+                await trio.lowlevel.wait_readable(raw)  # trio's `recvmsg` would begin with a call that fails
+                if (received := wire.receive(raw)) is None:
                     return
-                (sequence, ok, value), _ = wire.unpack(data, messages)
+                (sequence, ok, value), _ = received
                 if sequence:
                     waiting = self._waiting.get(sequence)
                     if waiting is not None:
