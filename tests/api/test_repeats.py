@@ -9,15 +9,18 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 import trio.testing
+from hypothesis import given
+from hypothesis import strategies as st
 from quart import Response
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.api.http.app import EngineApp, Route
-from engine.api.http.repeats import REQUESTS_MAX, repeatable
+from engine.api.http.repeats import REQUESTS_MAX, Offer, Repeats, repeatable, repeatable_for
 from engine.api.http.request import EngineRequest, current_request
 from tests.api.harness import served
 
 READ = b"GET /word HTTP/1.1\r\nHost: x\r\n\r\n"
+INSPECT = b"GET /boats/%s/json HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 class Words:
@@ -35,6 +38,11 @@ class Words:
         async def word() -> Response:
             self.routed += 1
             return repeatable(self.render)
+
+        @app.get("/boats/<path:name>/json")
+        async def boat(name: str) -> Response:
+            self.routed += 1
+            return repeatable_for(name, lambda name: lambda: b"<%s> %s" % (name.encode(), self.render()))
 
         @app.post("/length")
         async def length() -> Response:
@@ -133,3 +141,33 @@ async def test_old_requests_make_room() -> None:
         for number in (*range(REQUESTS_MAX + 1), 0):
             await w.ask(READ.replace(b"word", b"word?%d" % number))
         assert w.routed == REQUESTS_MAX + 2
+
+
+async def test_another_name_is_answered_without_the_route_and_as_by_it() -> None:
+    async with words() as w:
+        first = await w.ask(INSPECT % b"pequod")
+        assert await w.ask(INSPECT % b"rachel") == [line.replace(b"pequod", b"rachel") for line in first]
+        assert w.routed == 1
+        w.word = b""
+        assert b"HTTP/1.1 404 Not Found" in await w.ask(INSPECT % b"delight", until=b"no word")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "seen"),
+    [(b"a/b", b"a/c", b"a/c"), (b"a", b"a/b", b"a/b"), (b"a", b"%62", b"b"), (b"%61", b"b", b"b")],
+)
+async def test_only_plain_names_take_each_others_place(first: bytes, second: bytes, seen: bytes) -> None:
+    async with words() as w:
+        await w.ask(INSPECT % first)
+        assert b"<%s> whale." % seen in await w.ask(INSPECT % second)
+        assert w.routed == 2
+
+
+@given(st.integers(0, len(INSPECT)), st.integers(0, 3), st.binary(max_size=4))
+def test_bytes_that_differ_anywhere_else_take_the_usual_way(at: int, cut: int, put: bytes) -> None:
+    repeats, known = Repeats(), INSPECT % b"ab"
+    repeats.learn(known, [], Offer(b"ab".lower, "ab", lambda name: name.encode), has_body=True)
+    data = known[:at] + put + known[at + cut :]
+    if answer := repeats.answer(data):
+        name = answer.partition(b"\r\n\r\n")[2]
+        assert data == INSPECT % name and re.fullmatch(rb"[\w.-]+", name)

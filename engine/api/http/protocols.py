@@ -38,7 +38,7 @@ from hypercorn.utils import parse_socket_addr
 
 from engine.api.http.app import EngineApp
 from engine.api.http.errors import log_interruption
-from engine.api.http.repeats import REQUEST_BYTES_MAX, Render, Repeats, http_date
+from engine.api.http.repeats import REQUEST_BYTES_MAX, Offer, Repeats, http_date
 from engine.errors import Fault, PortError
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
@@ -268,7 +268,7 @@ class EngineProtocol(H11Protocol):
 
     alone = b""
     """The data that is being handled, if no other data was waiting before it."""
-    _offered: tuple[bytes, Render, bool] | None = None
+    _offered: tuple[bytes, Offer, bool] | None = None
     """What `Repeats` learns if the current request succeeds."""
 
     def __init__(self, repeats: Repeats, *arguments: Any) -> None:
@@ -329,8 +329,8 @@ class EngineProtocol(H11Protocol):
         response = _response(event.status_code, tuple(fields))
         head = self._encode(response)
         if self._offered is not None and event.status_code == 200 and self.connection.their_state is h11.DONE:
-            request, render, has_body = self._offered
-            self._repeats.learn(request, response.headers.raw_items(), render, has_body=has_body)
+            request, offer, has_body = self._offered
+            self._repeats.learn(request, response.headers.raw_items(), offer, has_body=has_body)
         if any(name.lower() == b"content-length" for name, _ in event.headers):
             self._head = head
         else:
@@ -368,10 +368,10 @@ class EngineProtocol(H11Protocol):
         if not alone or self.connection.trailing_data[0] or any(name in _ANNOUNCING for name, _ in request.headers):
             return self.connection_state
 
-        def offer(render: Render) -> None:
-            self._offered = alone, render, request.method != b"HEAD"
+        def take(offer: Offer) -> None:
+            self._offered = alone, offer, request.method != b"HEAD"
 
-        return ConnectionState({**self.connection_state, "offer_repeat": offer})
+        return ConnectionState({**self.connection_state, "offer_repeat": take})
 
     async def _check_protocol(self, event: h11.Request) -> None:
         if event.method == b"PRI" and event.target == b"*" and event.http_version == b"2.0":

@@ -10,7 +10,7 @@ from quart import Blueprint, Response
 
 from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.api.context import ApiContext
-from engine.api.http.repeats import Rendered, repeatable
+from engine.api.http.repeats import Rendered, repeatable, repeatable_for
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_body, json_response
 from engine.api.http.versions import ApiVersion
@@ -38,11 +38,11 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.get("/containers/<path:name>/json")
     async def inspect(name: str) -> Response:
         request = current_request()
-        find, version = partial(context.views.containers.find, name), request.api_version
+        version = request.api_version
         if Query.of(request).flag("size"):
-            state = find()
+            state = context.views.containers.find(name)
             return json_response(reads.inspect(state, version) | await reads.sizes(state))
-        return repeatable(Rendered(lambda: reads.shown(find()), lambda: json_body(reads.inspect(find(), version))))
+        return repeatable_for(name, partial(reads.inspection_of, api_version=version))
 
     return routes
 
@@ -83,7 +83,11 @@ class _Reads:
         self._rows.keep_only(len(views.containers))
         return chosen
 
-    def shown(self, state: ContainerState) -> object:
+    def inspection_of(self, name: str, api_version: ApiVersion) -> Rendered:
+        find = partial(self._context.views.containers.find, name)
+        return Rendered(lambda: self._shown(find()), lambda: json_body(self.inspect(find(), api_version)))
+
+    def _shown(self, state: ContainerState) -> object:
         """Return everything that `inspect` reads and that can change."""
         context, views = self._context, self._context.views
         probes, execs = tuple(context.recent_health(state)), tuple(views.execs.of(state.container_id))
