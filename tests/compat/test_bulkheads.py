@@ -90,6 +90,10 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
             stack.callback(client.wait)
             stack.callback(client.kill)
         check(engine, "nothing")
+        earlier = {(task.number, task.name) for task in engine.tasks()}
+        check(engine, "nothing")
+        # Others, such as the report of an exit, end by themselves and do not come back.
+        lasting = {name_of(task) for task in engine.tasks() if (task.number, task.name) in earlier}
         while True:
             tasks = [task for task in engine.tasks() if not task.only_holds_others]
             due = next((task for task in tasks if name_of(task) not in broken | {ENDS_THE_ENGINE}), None)
@@ -100,6 +104,7 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
             if engine.break_task(due.number) or tries[name] == TRIES:
                 broken.add(name)
                 check(engine, name)
-                if "EngineServer" not in name and "serve_api/" not in name:
+                if name in lasting and "serve_api/" not in name:
+                    print("waiting for", name)
                     engine.wait_for(lambda name=name: name in map(name_of, engine.tasks()))
-    assert len(broken) > 30, "the engine has that many tasks"
+    assert len(broken & lasting) > 30, "the engine has that many tasks"

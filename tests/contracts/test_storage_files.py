@@ -62,7 +62,7 @@ def running(rootfs: RootFilesystem, place: Path) -> Iterator[int]:
     place.mkdir()
     overlay = f"-t overlay overlay -o lowerdir={':'.join(rootfs.lowers)},upperdir={rootfs.upper},workdir={rootfs.work}"
     what = overlay if rootfs.lowers else f"--bind {rootfs.upper}"
-    script = f"mount {what} {place} && exec chroot {place} /bin/sh -c 'echo up; exec cat'"
+    script = f"mount {what} {place} && exec chroot {place} /bin/sh -c 'echo up; exec /bin/cat'"
     command = ["unshare", "--mount", "sh", "-c", script]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
