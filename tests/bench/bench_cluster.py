@@ -21,7 +21,7 @@ from engine.aggregates.names import NameKind, ReserveName
 from engine.api.shapes.swarm import InitBody, init_request
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
-from engine.daemon import process
+from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.drivers.linux.peers import TlsNetwork
 from engine.entropy import SystemEntropy
@@ -68,7 +68,7 @@ async def lead(root: str, address: str) -> None:
             print(swarm.manager.open(swarm.manager.cluster.manager_token).decode(), flush=True)
             while len(swarm.manager.log.node.configuration.voters) < 3:
                 await trio.sleep(1)
-            process.settle_memory()  # as a real engine does
+            memory.settle()  # as a real engine does
             await writers(swarm.manager, 1, 500)
             await writers(swarm.manager, 64, 12_800)
         nursery.cancel_scope.cancel()

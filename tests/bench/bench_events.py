@@ -25,7 +25,6 @@ from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.container import commands as c
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.config import ContainerConfig, HostConfig
-from engine.api.routes import events
 from engine.clock import SystemClock
 from engine.eventlog.application import Application
 from engine.projections.containers import Containers
@@ -36,7 +35,7 @@ from engine.projections.images import Images
 from engine.projections.networks import Networks
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes
-from tests.api.harness import context, served
+from tests.api.harness import served
 from tests.support.story import IMAGE
 
 RATE, SECONDS, SUBSCRIBERS = 5000, 20, 10
@@ -58,8 +57,7 @@ async def main(rate: int, seconds: int, subscribers: int) -> None:
         async with application.running(), trio.open_nursery() as nursery:
             nursery.start_soon(views.events.keep)
             await begin(application)
-            register = lambda app: events.register(app, context(views=views))  # noqa: E731 - as the tests do
-            async with served(register, views=views) as engine:
+            async with served(views=views) as engine:
                 results = read_in_child(engine.path, subscribers, rate * seconds)
                 await trio.sleep(1)
                 sleeper = await trio.to_thread.run_sync(asked, engine.path)
