@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from engine import handshakes
 from engine.api.operations import stack_dump
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -30,6 +31,7 @@ def prepare_process() -> None:
     # With shorter turns of the interpreter, a thread that decodes a log cannot block the event loop for 5 ms at a time.
     sys.setswitchinterval(0.001)
     memory.configure_heap()
+    handshakes.cover_ssl_streams()
 
 
 async def until_told_to_stop(

@@ -98,6 +98,14 @@ def test_a_client_without_a_valid_certificate_is_told_so(engine: Engine, folder:
         wire.recv(1)
 
 
+def test_a_handshake_has_a_limit(engine: Engine, folder: Path) -> None:
+    """Each certificate can cost a quarter of a second (tests/peers/test_handshakes.py)."""
+    (folder / "long.key").write_text((folder / "carol.key").read_text())
+    (folder / "long.cert").write_text(60 * (folder / "carol.cert").read_text())
+    with contextlib.suppress(OSError), secure(engine, folder, "long") as wire:
+        assert b"OK" not in exchange(wire, b"GET /_ping HTTP/1.0\r\n\r\n")
+
+
 def test_strangers_do_not_keep_clients_out(engine: Engine, folder: Path) -> None:
     assert b"OK" not in exchange(connected(engine, 2376), b"GET /_ping HTTP/1.0\r\n\r\n")
     with contextlib.ExitStack() as stack:

@@ -70,7 +70,7 @@ class Handshakes:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_S)
             owner = secure = TlsSocket(stream.socket, self._last[1], server=self._server)
-            return Channel(secure, await secure.do_handshake(), local, remote)
+            return Channel(secure, await secure.do_handshake(remote), local, remote)
         except BaseException as error:
             await trio.aclose_forcefully(owner)
             if isinstance(error, trio.BrokenResourceError | OSError):

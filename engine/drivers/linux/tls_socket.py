@@ -17,6 +17,8 @@ from collections.abc import Iterator
 
 import trio
 
+from engine.handshakes import Handshake
+
 HEAD_BYTES = 5
 """Of a record: its type, a version, and two bytes with its length (RFC 8446, 5.1)."""
 RECORD_BYTES = 16 << 10
@@ -39,13 +41,12 @@ class TlsSocket(trio.abc.Stream):
         self._errno = 0
         self._unbroken_bytes = 0
 
-    async def do_handshake(self) -> bytes:
-        """Return the other side's certificate (DER); b"" if it has shown none."""
+    async def do_handshake(self, host: str) -> bytes:
+        """Return the certificate (DER) of the other side, which is `host`; b"" if it has shown none. After an error or
+        a cancellation the stream can only be closed."""
+        handshake = Handshake(self._tls, self._incoming, host)
         with self._translated():
-            while True:
-                with contextlib.suppress(ssl.SSLWantReadError):
-                    self._tls.do_handshake()
-                    break
+            while not await handshake.step():
                 await self._flush()
                 await self._take_record()
             await self._flush()
@@ -67,7 +68,8 @@ class TlsSocket(trio.abc.Stream):
         self._sending = False
 
     async def wait_send_all_might_not_block(self) -> None:
-        await trio.lowlevel.wait_writable(self._socket)
+        with self._translated():
+            await trio.lowlevel.wait_writable(self._socket)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         with self._translated():
@@ -114,6 +116,8 @@ class TlsSocket(trio.abc.Stream):
 
     @contextlib.contextmanager
     def _translated(self) -> Iterator[None]:
+        if self._socket.fileno() < 0:
+            raise trio.ClosedResourceError("it was closed here")
         try:
             yield
         except (OSError, EOFError, trio.BusyResourceError) as error:
