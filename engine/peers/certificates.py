@@ -7,6 +7,7 @@ ca/certificates.go, ca/config.go.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import datetime
 import hashlib
@@ -31,11 +32,16 @@ ROOT_DAYS_MIN = 365
 ROOT_BYTES_MAX = 6 << 10
 """As PEM. Each heartbeat has the root and its subject, and a heartbeat that is too long ends its session."""
 RSA_BITS_MIN, CURVE_BITS_MIN = 2048, 256
+RSA_BITS_MAX = 8192
+"""As in Go's TLS. A signature with such a key takes the event loop some tens of milliseconds."""
 BACKDATED = datetime.timedelta(hours=1)
 """Certificates are valid from this long before their creation, because clocks of nodes differ."""
 DIGEST_DIGITS, SECRET_DIGITS, SECRET_BYTES = 50, 25, 16
 ROLE_NAMES = {Role.MANAGER: "swarm-manager", Role.WORKER: "swarm-worker"}
 _TOKEN = re.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})", re.ASCII)
+_KEY = re.compile(r"-----BEGIN ((?:EC |RSA )?PRIVATE KEY)-----([\s\w+/=]+)-----END \1-----", re.ASCII)
+_KEY_KINDS = (bytes.fromhex("06072a8648ce3d0201"), bytes.fromhex("06092a864886f70d0101"))
+"""In DER: the identifier of elliptic curves, and the beginning of those of RSA. PKCS #8 has it in its first bytes."""
 _BOTH_SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 _SIGNING_KINDS = (
     PublicKeyAlgorithmOID.EC_PUBLIC_KEY,
@@ -111,7 +117,7 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
         read = x509.load_pem_x509_certificates(certificate.encode())
         flaw = _flaw_of_root(read[0], now)
         trust = TrustRoot() if flaw else _trust(read[0])
-        private = serialization.load_pem_private_key(key.encode(), None) if key and not flaw else None
+        private = _brought_key(key) if key and not flaw else None
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension) as error:
         raise BadCertificate("could not parse the desired CA certificate") from error
     if len(read) != 1:
@@ -120,13 +126,35 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
         raise BadCertificate("CA certificate expires too soon")
     if flaw:
         raise BadCertificate(f"the desired CA certificate {flaw}")
-    if private is None:
+    if not key:
         return Root(trust, b"")
-    if not isinstance(private, _SigningKey):
+    if private is None:
         raise BadCertificate("the key of the desired CA certificate must be an ECDSA or RSA key")
-    if _public(private.public_key()) != trust.public_key:
+    if _public(private.public_key()) != trust.public_key or not _is_consistent(private):
         raise BadCertificate("certificate key mismatch")
     return Root(trust, _pem(private))
+
+
+def _brought_key(text: str) -> _SigningKey | None:
+    """Return None for another kind of key, which is not loaded: see `_key_of_request`. Raises ValueError."""
+    if (block := _KEY.search(text[: 4 * ROOT_BYTES_MAX])) is None:
+        raise ValueError("no private key in the clear")
+    head = base64.b64decode(block[2])[:24]
+    if block[1] == "PRIVATE KEY" and not any(kind in head for kind in _KEY_KINDS):
+        return None
+    return _private(block[0].encode())
+
+
+def _is_consistent(key: _SigningKey) -> bool:
+    """Whether the parts of an RSA key fit together. The library's own check also tests both primes, for seconds."""
+    if not isinstance(key, rsa.RSAPrivateKey):
+        return True
+    parts = key.private_numbers()
+    public, p, q = parts.public_numbers, parts.p, parts.q
+    if min(p, q) < 3 or p * q != public.n or parts.iqmp * q % p != 1 or parts.d >= public.n:
+        return False
+    halves = (parts.dmp1, p - 1), (parts.dmq1, q - 1)
+    return all(half == parts.d % order and half * public.e % order == 1 for half, order in halves)
 
 
 def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
@@ -152,6 +180,8 @@ def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
     match root.public_key():
         case rsa.RSAPublicKey(key_size=bits) if bits < RSA_BITS_MIN:
             return f"needs a key of at least {RSA_BITS_MIN} bits"
+        case rsa.RSAPublicKey(key_size=bits) if bits > RSA_BITS_MAX:
+            return f"needs a key of at most {RSA_BITS_MAX} bits"
         case ec.EllipticCurvePublicKey(key_size=bits) if bits < CURVE_BITS_MIN:
             return f"needs a key of at least {CURVE_BITS_MIN} bits"
     if root.not_valid_before_utc > now:
@@ -282,7 +312,7 @@ def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
     try:
         signed = x509.load_pem_x509_certificate(certificate.encode())
         signed.verify_directly_issued_by(x509.load_pem_x509_certificate(root.encode()))
-        fits = signed.public_key() == x509.load_pem_x509_csr(request).public_key()
+        fits = _has_key(signed, x509.load_pem_x509_csr(request).public_key())
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise BadCertificate("its reply is no certificate of the swarm's root") from error
     if not fits:
@@ -295,9 +325,14 @@ def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
 def is_for_key(certificate: bytes, key: bytes) -> bool:
     """Whether a certificate (PEM) can be read, and belongs to a private key."""
     try:
-        return x509.load_pem_x509_certificate(certificate).public_key() == _private(key).public_key()
+        return _has_key(x509.load_pem_x509_certificate(certificate), _private(key).public_key())
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         return False
+
+
+def _has_key(certificate: x509.Certificate, key: PublicKeyTypes) -> bool:
+    """The kind comes first: see `_key_of_request`."""
+    return certificate.public_key_algorithm_oid in _SIGNING_KINDS and certificate.public_key() == key
 
 
 def identity_of(certificate: bytes) -> Identity:
@@ -381,7 +416,7 @@ def _key_id(root: x509.Certificate) -> x509.SubjectKeyIdentifier:
 
 
 def _private(key: bytes) -> _SigningKey:
-    """`root_of` has validated an RSA key, which is too slow to repeat for each signature."""
+    """`root_of` checks an RSA key once."""
     return cast(_SigningKey, serialization.load_pem_private_key(key, None, unsafe_skip_rsa_key_validation=True))
 
 

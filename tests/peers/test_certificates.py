@@ -9,7 +9,7 @@ import time
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -145,6 +145,30 @@ def test_the_key_of_a_root_is_not_loaded_unless_it_can_sign() -> None:
     with pytest.raises(BadCertificate, match="cannot sign"):
         certificates.root_of(root.decode(), "", NOW)
     assert time.thread_time() - began < 0.2
+
+
+def test_a_private_key_is_not_loaded_unless_it_can_sign() -> None:
+    prime = der(2, (2**4423 - 1).to_bytes(553, "big"))
+    algorithm = der(0x30, der(6, bytes.fromhex("2a864886f70d010301")), der(0x30, prime, der(2, b"\2")))
+    key = base64.encodebytes(der(0x30, der(2, b"\0"), algorithm, der(4, der(2, b"\5")))).decode()
+    began = time.thread_time()
+    with pytest.raises(BadCertificate, match="must be an ECDSA or RSA key"):
+        certificates.root_of(
+            ROOT.trust.certificate, f"-----BEGIN PRIVATE KEY-----\n{key}-----END PRIVATE KEY-----", NOW
+        )
+    assert time.thread_time() - began < 0.2
+
+
+def test_an_rsa_key_in_either_format_is_checked_without_tests_of_its_primes() -> None:
+    key = rsa.generate_private_key(65537, 2048)
+    root, parts = brought(IS_CA, key=key), key.private_numbers()
+    plain = serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
+    assert certificates.root_of(root.trust.certificate, key.private_bytes(*plain).decode(), NOW) == root
+    wrong = rsa.RSAPrivateNumbers(
+        parts.p, parts.q, parts.d, parts.dmp1 + 2, parts.dmq1, parts.iqmp, parts.public_numbers
+    ).private_key(unsafe_skip_rsa_key_validation=True)
+    with pytest.raises(BadCertificate, match="mismatch"):
+        certificates.root_of(root.trust.certificate, wrong.private_bytes(*plain).decode(), NOW)
 
 
 def test_the_certificate_of_an_unverified_server_is_at_most_refused() -> None:
