@@ -225,28 +225,28 @@ class Frames:
 
     async def receive(self, decoder: msgspec.msgpack.Decoder[T]) -> T:
         """Return the next message. Raises PeerGone, also for a message that is too long, invalid, or not allowed
-        now."""
+        now. A cancelled call loses nothing."""
         if self._read:  # It came with the last one. A thousand small ones at once would hold up the loop.
             await trio.lowlevel.checkpoint()
-        length = int.from_bytes(await self._take(HEAD_BYTES), "big")
+        await self._fill(HEAD_BYTES)
+        length = int.from_bytes(self._read[:HEAD_BYTES], "big")
         if length > self.bytes_max:
             raise PeerGone(f"a message of {length} bytes is longer than {self.bytes_max}")
-        data = await self._take(length)
+        await self._fill(HEAD_BYTES + length)
+        data = bytes(self._read[HEAD_BYTES : HEAD_BYTES + length])
+        del self._read[: HEAD_BYTES + length]
         try:
             return decoder.decode(data)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise PeerGone(f"a message can not be read: {error}") from error
 
-    async def _take(self, size: int) -> bytes:
+    async def _fill(self, size: int) -> None:
         while len(self._read) < size:
             with _translated():
                 data = await self._stream.receive_some(READ_BYTES)
             if not data:
                 raise PeerGone("the connection was closed")
             self._read += data
-        taken = bytes(self._read[:size])
-        del self._read[:size]
-        return taken
 
     async def aclose(self) -> None:
         """Close immediately, without a message to the other side, whose next read fails."""

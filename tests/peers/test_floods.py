@@ -78,3 +78,13 @@ async def test_frames_that_arrive_together_take_a_turn_each() -> None:
     for _ in range(1000):
         with trio.testing.assert_checkpoints():
             assert await frames.receive(REPORT) == Report(NodeDescription(), "")
+
+
+async def test_a_receive_that_is_cancelled_inside_a_frame_loses_nothing() -> None:
+    ours, theirs = trio.testing.memory_stream_pair()
+    frames, report = Frames(ours), msgspec.msgpack.encode(["Report", {}, ""])
+    await theirs.send_all(len(report).to_bytes(4, "big"))
+    with trio.move_on_after(0.01):
+        await frames.receive(REPORT)
+    await theirs.send_all(report)
+    assert await frames.receive(REPORT) == Report(NodeDescription(), "")
