@@ -6,7 +6,8 @@ daemon/internal/filters (ExactMatch, Match, FuzzyMatch, MatchKVList, GetBoolOrDe
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 
 import msgspec
@@ -14,6 +15,10 @@ import msgspec
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import patterns
 
+VALUES_MAX, PATTERNS_MAX, PATTERN_BYTES_MAX = 1024, 32, 256 << 10
+"""Each value is compared with each object, on the event loop. These are the limits for the values of one request, for
+the names among them that are regular expressions, and for the memory of a compiled one."""
+_PLAIN = re.compile(r"[\w/-]*")
 _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
 _FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
 
@@ -43,7 +48,7 @@ class Filters(msgspec.Struct, frozen=True):
     def match(self, key: str, candidate: str) -> bool:
         """Whether the candidate equals one of the values, or a value matches any part of it as a regular expression
         (for names of containers)."""
-        return self.exact(key, candidate) or any(_is_found(pattern, candidate) for pattern in self.get(key))
+        return self.exact(key, candidate) or _matcher(self.get(key))(candidate)
 
     def prefix(self, key: str, candidate: str) -> bool:
         """Whether the candidate starts with one of the values (for ids, and `event=health_status`)."""
@@ -74,26 +79,33 @@ NO_FILTERS = Filters()
 
 
 def parse(text: str) -> Filters:
-    """Parse either form; "" means no filter. Raises Rejected(INVALID) `invalid filter`."""
+    """Parse either form; "" means no filter. Raises Rejected(INVALID) `invalid filter`, also for too many values."""
     if not text:
         return NO_FILTERS
     try:
         raw = msgspec.json.decode(text, type=dict[str, dict[str, bool] | list[str] | None] | None)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, "invalid filter") from error
-    return Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
+    filters = Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
+    if sum(map(len, filters.values.values())) > VALUES_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter: more than {VALUES_MAX} values")
+    if sum(not _PLAIN.fullmatch(value) for value in filters.get("name")) > PATTERNS_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter 'name': more than {PATTERNS_MAX} regular expressions")
+    return filters
 
 
-def _is_found(text: str, candidate: str) -> bool:
-    pattern = _pattern(text)
-    return pattern is not None and pattern.search(candidate) is not None
+@lru_cache(maxsize=4)
+def _matcher(values: tuple[str, ...]) -> Callable[[str], bool]:
+    """Return whether any of the values matches a part of a text. Plain words need no regular expression."""
+    words = [value for value in values if _PLAIN.fullmatch(value)]
+    compiled = [pattern for value in values if not _PLAIN.fullmatch(value) and (pattern := _pattern(value))]
+    return lambda text: any(map(text.__contains__, words)) or any(pattern.search(text) for pattern in compiled)
 
 
-@lru_cache(maxsize=64)
 def _pattern(text: str) -> patterns.Pattern | None:
     """Return None, which matches nothing, for an invalid expression, as in moby."""
     try:
-        return patterns.compiled(text)
+        return patterns.compiled(text, PATTERN_BYTES_MAX)
     except ValueError:
         return None
 

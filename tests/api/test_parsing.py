@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,6 +22,7 @@ from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.http.streaming import frame
 from engine.api.params import Query, decode_credentials
+from engine.api.shapes.container_filters import ContainerFilter
 from engine.api.shapes.times import ZERO_TIME, human_duration, rfc3339_nano, status_words
 from engine.drivers.ports.registry import Credentials
 from tests.api.harness import served
@@ -69,6 +71,23 @@ def test_filters_that_are_none_are_refused(text: str) -> None:
     with pytest.raises(Rejected, match="^invalid filter$") as refused:
         filters.parse(text)
     assert refused.value.reason is Reason.INVALID
+
+
+def test_filters_have_limits() -> None:
+    """A thousand plain names or ids are fine. Each regular expression costs a call for each object."""
+    names = [f"web-{number}" for number in range(filters.VALUES_MAX)]
+    assert filters.parse(json.dumps({"name": names})).match("name", "/my-web-1000")
+    with pytest.raises(Rejected, match="more than 1024 values"):
+        filters.parse(json.dumps({"name": names, "id": ["a"]}))
+    with pytest.raises(Rejected, match="regular expressions"):
+        filters.parse(json.dumps({"name": [f"^{name}" for name in names[: filters.PATTERNS_MAX + 1]]}))
+
+
+def test_ranges_of_ports_are_not_counted_out() -> None:
+    wide = filters.Filters({"expose": tuple(f"0-65535/{protocol}" for protocol in range(filters.VALUES_MAX))})
+    began = time.thread_time()
+    ContainerFilter(wide, None)
+    assert time.thread_time() - began < 0.5
 
 
 def test_filters_match_as_mobys_do() -> None:

@@ -28,12 +28,12 @@ class Pattern(Protocol):
     def finditer(self, text: str) -> Iterator[Match]: ...
 
 
-def compiled(text: str) -> Pattern:
-    """Raises ValueError in Go's words if the text is not a valid expression."""
+def compiled(text: str, bytes_max: int = 8 << 20) -> Pattern:
+    """Raises ValueError in Go's words if the text is not a valid expression, or needs more memory than `bytes_max`."""
     import re2
 
     options = re2.Options()
-    options.log_errors = False
+    options.log_errors, options.max_mem = False, bytes_max
     try:
         pattern: Pattern = re2.compile(text, options)
     except re2.error as error:

@@ -109,13 +109,18 @@ class ContainerFilter:
         if not self._published and not self._exposed:
             return True
         return any(
-            f"{row.get('PublicPort', 0)}/{row['Type']}" in self._published
-            or f"{row['PrivatePort']}/{row['Type']}" in self._exposed
+            self._published.get(row["Type"], 0) >> row.get("PublicPort", 0) & 1
+            or self._exposed.get(row["Type"], 0) >> row["PrivatePort"] & 1
             for row in ports_rows(state)
         )
 
-    def _ports(self, key: str) -> frozenset[str]:
-        return frozenset(port for value in self._filters.get(key) for port in _expanded(key, value))
+    def _ports(self, key: str) -> dict[str, int]:
+        """Return the wanted ports of each protocol as the bits of a number, which has 8 kB at most."""
+        wanted: dict[str, int] = {}
+        for value in self._filters.get(key):
+            protocol, first, last = _port_range(key, value)
+            wanted[protocol] = wanted.get(protocol, 0) | (2 << last) - (1 << first)
+        return wanted
 
     def _number(self, value: str) -> int:
         if not re.fullmatch(r"[+-]?[0-9]{1,18}", value):
@@ -150,8 +155,8 @@ class ContainerFilter:
         )
 
 
-def _expanded(key: str, value: str) -> frozenset[str]:
-    """Expand `80`, `80/tcp` or `8000-8010/udp` to single ports."""
+def _port_range(key: str, value: str) -> tuple[str, int, int]:
+    """Return protocol, first and last port of `80`, `80/tcp` or `8000-8010/udp`."""
     numbers, _, protocol = value.partition("/")
     first, _, last = numbers.partition("-")
     if ":" in numbers:
@@ -159,7 +164,7 @@ def _expanded(key: str, value: str) -> frozenset[str]:
     last = last or first
     if not (_PORT.fullmatch(first) and _PORT.fullmatch(last) and int(first) <= int(last) <= PORT_MAX):
         raise Rejected(Reason.INVALID, f"error while looking up for {key} {value}: invalid port range")
-    return frozenset(f"{number}/{protocol or 'tcp'}" for number in range(int(first), int(last) + 1))
+    return protocol or "tcp", int(first), int(last)
 
 
 def image_name(state: ContainerState, images: Any) -> str:
