@@ -12,8 +12,8 @@ class Networks(States[NetworkState]):
         super().__init__(DECIDER, NetworkState)
 
     def changed(self, key: str, before: NetworkState | None, after: NetworkState | None) -> None:
-        """Only the set of networks changes the revision, not their endpoints."""
-        if before is None or after is None:
+        """Only the set of networks changes the revision, not their endpoints. A failed one leaves that set."""
+        if before is None or after is None or after.status is NetworkStatus.FAILED:
             self.revision += 1
 
     def named(self, name: str) -> NetworkState | None:

@@ -89,6 +89,12 @@ async def test_it_shows_the_present_and_its_errors() -> None:
         assert b"HTTP/1.1 404 Not Found" in await w.ask(READ, until=b"no word")
 
 
+async def test_a_method_in_lower_case_is_unknown_each_time() -> None:
+    async with words() as w:
+        for _ in range(2):
+            assert b"HTTP/1.1 404 Not Found" in await w.ask(READ.replace(b"GET", b"head"), until=b"page not found")
+
+
 async def test_known_bytes_inside_another_request_are_no_request() -> None:
     async with words() as w:
         await w.ask(READ)

@@ -196,6 +196,14 @@ def test_who_shares_a_network_stays_without_one_when_its_owner_ends(engine: Engi
     assert engine.out("run", "--rm", "--network", "plan", *fetch) == "page of next"
 
 
+def test_a_repeated_inspection_follows_the_owner_of_a_shared_network(engine: Engine) -> None:
+    for name, network in (("first", "none"), ("second", "container:first"), ("third", "container:second")):
+        engine.cli("run", "-d", "--name", name, "--network", network, "busybox", "sleep", "1000")
+    engine.json("/containers/third/json")
+    engine.cli("rm", "-f", "second")
+    assert engine.json("/containers/third/json") == engine.json("/containers/third/json?size=0")
+
+
 def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:
     """NET-01, NET-04, NET-06."""
     engine.cli("network", "create", "yard")

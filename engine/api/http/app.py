@@ -19,6 +19,7 @@ from quart.typing import ResponseTypes
 from quart.wrappers.base import BaseRequestWebsocket
 from quart_trio import QuartTrio
 from quart_trio.asgi import TrioASGIHTTPConnection
+from werkzeug.exceptions import NotFound
 from werkzeug.routing import MapAdapter
 
 from engine.aggregates.decider import Reason, Rejected
@@ -124,6 +125,8 @@ class EngineApp(QuartTrio):
         """Raises Rejected for an unsupported version, and for changes in a read-only engine."""
         request = current_request()
         state = cast(dict[str, Any], request.state)
+        if request.scope.get("method") != request.method:  # werkzeug takes `delete` for DELETE; Go and proxies do not
+            raise NotFound
         if request.peer.address:
             browsers.check(request.headers, any_name=self.any_host_name)
         state["api_version"] = versions.check(state["version"], self.oldest)

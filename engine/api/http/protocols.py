@@ -354,7 +354,7 @@ class EngineProtocol(H11Protocol):
                 stream_id=STREAM_ID,
                 headers=list(request.headers),
                 http_version=request.http_version.decode(),
-                method=request.method.decode("ascii").upper(),
+                method=request.method.decode("ascii"),
                 raw_path=origin_form(request.target),
                 state=self._state_of(request),
             )

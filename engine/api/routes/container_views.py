@@ -91,7 +91,8 @@ class _Reads:
         """Return everything that `inspect` reads and that can change."""
         context, views = self._context, self._context.views
         probes, execs = tuple(context.recent_health(state)), tuple(views.execs.of(state.container_id))
-        return state, probes, execs, views.networks.revision, self._links(state), context.config
+        others = views.networks.revision, views.containers.network_owner(state), self._links(state)
+        return state, probes, execs, others, context.config
 
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
