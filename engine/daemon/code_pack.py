@@ -4,7 +4,11 @@ That saves a fifth of the start and 4 MiB (docs/decisions/0032-a-code-pack.md). 
 It is a cache, like the other files in `__pycache__`: a module that it lacks, or whose source has changed since, is
 imported as usual.
 
-The file has the marshalled code of each module, then the marshalled `Index`, then the offset of that in eight bytes.
+dataclasses and attrs write the methods of their classes as text and compile it, for a tenth of the imports' time. The
+pack has that code too, under its text.
+
+The file has the marshalled code of each module, then the marshalled pair of `Index` and `Generated`, then the offset
+of that in eight bytes.
 This module imports little, because its own imports cannot come from the pack.
 """
 
@@ -23,6 +27,9 @@ from types import CodeType, ModuleType
 PATH = f"{os.path.dirname(__file__)}/__pycache__/start.{MAGIC_NUMBER.hex()}.pack"
 Index = dict[str, tuple[str, tuple[int, int], int, int]]
 """By module: its source file, relative to its parent package; `version_of` that; offset and length of its code."""
+Generated = dict[str, bytes]
+"""Marshalled code by its text."""
+_generated: Generated = {}
 
 
 def version_of(source: str) -> tuple[int, int]:
@@ -39,8 +46,10 @@ def packed(path: str = PATH) -> Iterator[None]:
             file = stack.enter_context(open(path, "rb"))
             file.seek(-8, os.SEEK_END)
             file.seek(int.from_bytes(file.read()))
-            finder = _Finder(file.fileno(), dict(marshal.loads(file.read())))  # noqa: S302 - installed code
-            sys.meta_path.insert(0, finder)
+            index, generated = marshal.loads(file.read())  # noqa: S302 - installed code
+            stack.callback(_generated.clear)
+            _generated.update(generated)
+            sys.meta_path.insert(0, finder := _Finder(file.fileno(), dict(index)))
             stack.callback(sys.meta_path.remove, finder)
         yield
 
@@ -80,3 +89,24 @@ class _Loader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType | None:
         code, self._code = self._code, None
         return code or super().get_code(fullname)
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module).update(_BUILTINS.get(self.name, {}))
+        super().exec_module(module)
+
+
+def _compile(text: str, filename: str, mode: str) -> CodeType:
+    if mode != "exec" or text not in _generated:
+        code: CodeType = compile(text, filename, mode, dont_inherit=True)
+        return code
+    code = marshal.loads(_generated[text])  # noqa: S302 - installed code
+    _imp._fix_co_filename(code, filename)  # type: ignore[attr-defined]
+    return code
+
+
+def _exec(text: str, scope: dict[str, object], local_scope: dict[str, object]) -> None:
+    exec(_compile(text, "<string>", "exec"), scope, local_scope)  # noqa: S102 - what the caller would have done
+
+
+_BUILTINS: dict[str, dict[str, object]] = {"attr._make": {"compile": _compile}, "dataclasses": {"exec": _exec}}
+"""By module: the functions with which it finds its generated code in the pack."""

@@ -10,19 +10,36 @@ import ast
 import itertools
 import marshal
 import os
+import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from types import CodeType, ModuleType
 
-from engine.daemon.code_pack import PATH, Index, version_of
+from engine.daemon.code_pack import PATH, Generated, Index, version_of
 
 # Entries of a location table. Source: CPython, Objects/locations.md.
 _ENTRY, _NO_COLUMN, _NO_LOCATION, _UNITS_MAX = 0x80, 13 << 3, 15 << 3, 8
 
 
-def write_pack(modules: Iterable[ModuleType], path: str = PATH) -> None:
-    """Replace the pack with one of those modules that have a source file. Raises OSError."""
+def watch_generators() -> set[str]:
+    """Return a set that gets the text of all generated functions which this process compiles from now on."""
+    texts: set[str] = set()
+
+    def note(event: str, arguments: tuple[object, ...]) -> None:
+        match event, *arguments:
+            case "compile", bytes(text), str(filename) if filename.startswith("<") and b"def " in text:
+                texts.add(text.decode())
+
+    sys.addaudithook(note)
+    return texts
+
+
+def write_pack(modules: Iterable[ModuleType], texts: Iterable[str] = (), path: str = PATH) -> None:
+    """Replace the pack with one of those modules that have a source file. texts: generated code. Raises OSError."""
+    generated: Generated = {
+        text: marshal.dumps(compile(text, "", "exec", dont_inherit=True, optimize=0)) for text in sorted(texts)
+    }
     index: Index = {}
     Path(path).parent.mkdir(0o755, exist_ok=True)
     # Root runs this code, so the umask must not let others write it. A .pyc file has the mode of its source.
@@ -33,7 +50,7 @@ def write_pack(modules: Iterable[ModuleType], path: str = PATH) -> None:
                 version, code = version_of(spec.origin), marshal.dumps(lean_code(spec.origin))
                 index[spec.name] = relative, version, file.tell(), len(code)
                 file.write(code)
-        file.write(marshal.dumps(index) + file.tell().to_bytes(8))
+        file.write(marshal.dumps((index, generated)) + file.tell().to_bytes(8))
         file.flush()
         os.fsync(file)
     os.replace(file.name, path)

@@ -86,15 +86,16 @@ def _maintain(command: str, arguments: list[str]) -> int:
 
 
 def _pack_code(arguments: Sequence[str]) -> int:
-    from engine.daemon.code_packer import write_pack
+    from engine.daemon.code_packer import watch_generators, write_pack
 
     description = "Write the file from which this installation starts faster and smaller. Needed after `pip install`."
     argparse.ArgumentParser("ishmaeld pack-code", description=description).parse_args(arguments)
+    texts = watch_generators()
     with postponing():
         from engine import bootstrap  # noqa: F401 - with all that a start imports
 
     try:
-        write_pack(list(sys.modules.values()))
+        write_pack(list(sys.modules.values()), texts)
     except OSError as error:
         print(f"cannot write the code pack: {error}", file=sys.stderr)
         return 1
@@ -128,7 +129,6 @@ def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     with packed(), postponing():
         import trio  # imported late: --version and --validate need neither trio nor the engine
 
-        gc.collect(0)  # attrs has replaced each of trio's classes, and the next modules reuse their megabyte
         from engine import bootstrap
 
     typing.clear_overloads()  # kept only for introspection

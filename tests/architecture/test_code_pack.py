@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import subprocess
 import sys
 import traceback
 from pathlib import Path
@@ -45,7 +46,7 @@ def pack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (package / "__init__.py").touch()
     (package / "hold.py").write_text(SOURCE)
     monkeypatch.syspath_prepend(package.parent)
-    write_pack([importlib.import_module("pequod"), imported(tmp_path / "none")], str(tmp_path / "pack"))
+    write_pack([importlib.import_module("pequod"), imported(tmp_path / "none")], path=str(tmp_path / "pack"))
     monkeypatch.syspath_prepend(package.parent.rename(tmp_path / "installed"))
     return tmp_path / "pack"
 
@@ -70,6 +71,29 @@ def test_a_changed_or_deleted_source_wins(pack: Path) -> None:
         imported(pack)
 
 
+def test_generated_methods_come_from_the_pack_and_others_are_compiled(tmp_path: Path) -> None:
+    """In new processes, because this one has imported both libraries."""
+    program = """
+import sys
+from engine.daemon import code_pack, code_packer
+texts = code_packer.watch_generators()
+with code_pack.packed(sys.argv[1]):
+    import attrs, dataclasses
+    boats = [make("Boat", [sys.argv[2]]) for make in (attrs.make_class, dataclasses.make_dataclass)]
+print(*[boat("pequod") for boat in boats], bool(texts))
+if sys.argv[3:]:
+    code_packer.write_pack([attrs, sys.modules["attr._make"], dataclasses], texts, sys.argv[1])
+"""
+
+    def run(*arguments: str) -> list[str]:
+        command = [sys.executable, "-c", program, str(tmp_path / "pack"), *arguments]
+        return subprocess.check_output(command, text=True).split()
+
+    assert run("name", "write") == ["Boat(name='pequod')", "Boat(name='pequod')", "True"]
+    assert run("name") == ["Boat(name='pequod')", "Boat(name='pequod')", "False"]
+    assert run("hull") == ["Boat(hull='pequod')", "Boat(hull='pequod')", "True"]
+
+
 def test_a_pack_that_was_cut_or_zeroed_is_ignored(pack: Path) -> None:
     whole = pack.read_bytes()
     for size in range(0, len(whole), 7):
@@ -81,7 +105,7 @@ def test_a_pack_that_was_cut_or_zeroed_is_ignored(pack: Path) -> None:
 def test_only_its_owner_can_write_a_pack_whatever_the_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
-        write_pack([], str(pack := tmp_path / "__pycache__/pack"))
+        write_pack([], path=str(pack := tmp_path / "__pycache__/pack"))
     finally:
         os.umask(before)
     assert (pack.stat().st_mode & 0o777, pack.parent.stat().st_mode & 0o777) == (0o644, 0o755)
