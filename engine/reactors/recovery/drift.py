@@ -86,9 +86,9 @@ class Drift:
 
     async def before_recovery(self) -> tuple[Difference, ...]:
         """Return differences that a start repairs anyway, because it creates these objects without a check. After a
-        reboot none of them exist, which is not drift."""
+        reboot none of them exist, which is not drift. Only inspectors of drivers know such objects."""
         ledger = self._ledger(recovering=True)
-        found = [each.difference for each in await self._look(ledger)]
+        found = [each.difference for each in await self._look(ledger, self._context.ports.inspectors)]
         if any(each.kind == "firewall table" for each in found):
             return ()
         return tuple(each for each in found if each.kind in MADE_ANYWAY and _made_anyway(each))
@@ -146,9 +146,9 @@ class Drift:
             found = lasting
         return found, ledger
 
-    async def _look(self, ledger: Ledger) -> list[Found]:
+    async def _look(self, ledger: Ledger, only: Sequence[Inspector] | None = None) -> list[Found]:
         found: list[Found] = []
-        for inspector in self._inspectors:
+        for inspector in self._inspectors if only is None else only:
             found += [Found(each, inspector) for each in await inspector.look(ledger)]
         return found
 

@@ -9,6 +9,7 @@ host's administrator.
 from __future__ import annotations
 
 import json
+import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -78,7 +79,7 @@ def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
                 nft.apply(elements)
             return read(nft, policy.families)
         finally:
-            nft.close()
+            threading.Thread(target=nft.close, name="nft-close").start()  # waits 10 ms for the kernel
 
 
 def without_others(found: Tables, engine_id: str, own_bridges: frozenset[str]) -> Tables:

@@ -31,6 +31,7 @@ _SIOCGIFINDEX = 0x8933
 Attributes = list[tuple[str, Any]]
 """Netlink attributes in pyroute2's format: `[("IFLA_MTU", 1500)]`. The value of a nested attribute is `{"attrs":
 [...]}`."""
+_LINK_ATTRIBUTES = {f"IFLA_{name}" for name in ("IFNAME", "LINKINFO", "LINK", "IFALIAS", "MASTER", "GROUP", "MTU")}
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
@@ -332,16 +333,18 @@ def _routes(route: socket.socket, family: int, limit: int = 0) -> list[nlmsg]:
 
 
 def _link(message: nlmsg) -> Link:
-    info = message.get_attr("IFLA_LINKINFO")
+    # Each `get_attr` would go through all forty attributes.
+    found = {each.name: each.value for each in message["attrs"] if each.name in _LINK_ATTRIBUTES}
+    info = found.get("IFLA_LINKINFO")
     return Link(
         index=message["index"],
-        name=_text(message.get_attr("IFLA_IFNAME")),
+        name=_text(found.get("IFLA_IFNAME")),
         kind=_text(info.get_attr("IFLA_INFO_KIND")) if info else "",
-        peer=message.get_attr("IFLA_LINK") or 0,
-        alias=_text(message.get_attr("IFLA_IFALIAS")),
-        master=message.get_attr("IFLA_MASTER") or 0,
-        group=message.get_attr("IFLA_GROUP") or 0,
-        mtu=message.get_attr("IFLA_MTU") or 0,
+        peer=found.get("IFLA_LINK") or 0,
+        alias=_text(found.get("IFLA_IFALIAS")),
+        master=found.get("IFLA_MASTER") or 0,
+        group=found.get("IFLA_GROUP") or 0,
+        mtu=found.get("IFLA_MTU") or 0,
         up=bool(message["flags"] & IFF_UP),
     )
 

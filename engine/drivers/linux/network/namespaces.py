@@ -40,6 +40,7 @@ _SPARES_MAX = 10_000
 """The maximal number of digits in the name (marks.py)."""
 _LOOPBACK_INDEX = 1
 _REFILL_DELAY_S = 0.03
+_FIRST_FILL_DELAY_S = 0.25
 
 
 class _Job(Generic[T]):
@@ -324,6 +325,8 @@ class SandboxPool:
     async def run(self) -> None:
         """Keep the pool full until cancelled; then release its namespaces."""
         try:
+            with trio.move_on_after(_FIRST_FILL_DELAY_S):  # the engine's recovery needs the same lock and interpreter
+                await self._wanted.wait()
             while True:
                 while len(self._ready) < self._size:
                     self._ready.append(await self._make())

@@ -197,8 +197,8 @@ class LinuxSandboxes:
         """After an engine restart: bind the ports of a running container again, and restore missing elements. If
         another program has bound a port in the meantime, only DNAT serves it, and the container is not affected."""
         linked = [join for join in joins if self._kernel.connects(join)]
-        publications = self._publications(*linked)
-        await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
+        if publications := self._publications(*linked):
+            await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
         for join in linked:
             if join.openings:
                 await self.open_between(join)
