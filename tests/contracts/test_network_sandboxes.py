@@ -258,7 +258,7 @@ async def test_a_killed_engine_leaves_bridges_and_ports_but_no_namespaces_of_its
     assert await trio.to_thread.run_sync(process.stdout.readline) == "joined\n"
     with netlink.open_socket(netlink.ROUTE) as route:
         before = [link.name for link in links.all_links(route)]
-    assert any(name.startswith("ishmael") for name in before)
+    assert any(name.startswith("veth") for name in before)
     process.kill()
     process.wait()
     process.stdout.close()
@@ -343,20 +343,6 @@ async def test_whoever_is_not_root_in_a_container_may_bind_low_ports_and_ping(wo
     assert read == ["0\n", "0\t2147483647\n"]
 
 
-async def test_a_pair_that_a_killed_engine_had_not_finished_is_found_and_goes(world: World) -> None:
-    spec = await world.network(18)
-    one = await world.container(spec, 2)
-
-    def half_connected() -> None:
-        with netlink.open_socket(netlink.ROUTE) as route:
-            netlink.transact(route, [links.new_veth("ishmael%d", "unused", one.netns_fd)])
-
-    await world.inside(HOST, half_connected)
-    assert [key.split(" ")[0] for key in await mended(world.networking, spec, one)] == ["unused"]
-    extra = world.plan_join(await world.network(19), one.container_id, 7, interface="eth1")
-    await world.networking.sandboxes.join(one.container_id, one.netns_fd, [extra])
-
-
 async def test_a_join_that_a_killed_engine_did_not_live_to_tell_is_done_anew(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
     one = await world.container(first, 2)
@@ -384,7 +370,7 @@ async def test_a_bridge_without_room_refuses_a_container_and_keeps_nothing_of_it
             PortError, match=f"adding interface veth[0-9a-f]{{7}} to bridge {bridge} failed: exchange full"
         ):
             await world.container(spec, 2)
-        strays = [name for name in set(link_names()) - set(before) if not name.startswith("ishmael")]
+        strays = list(set(link_names()) - set(before))
         assert strays == []
         assert (await world.networking.networks.inventory()).veths == ()
         last = links.find(route, "port0")

@@ -207,7 +207,7 @@ def _nothing_is_left(engine: Engine) -> None:
     ports = world.states.get("ports:host")
     assert ports is None or not ports.held
     links = json.loads(engine.in_namespace("ip", "-j", "link").stdout)
-    names = {link["ifname"] for link in links if not link["ifname"].startswith("ishmael")}
+    names = {link["ifname"] for link in links}
     assert names == {"lo", "docker0"}
     for listed in ("map ip ishmael published_any", "map ip ishmael published_at", "set ip ishmael opened"):
         assert "elements" not in engine.in_namespace("nft", "list", *listed.split()).stdout

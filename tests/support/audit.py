@@ -101,7 +101,6 @@ def overdue(world: World, now_ns: int) -> list[str]:
 def leaks(engine: Engine, world: World | None = None) -> list[str]:
     """Return everything that is not in the log, and everything in the log that does not exist."""
     world = world if world is not None else world_of(engine)
-    running = engine.process is not None
     known = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
     if any(stream.startswith("build:") for stream in world.states):
         known |= {each.event.part for each in events_of(engine) if isinstance(each.event, BuildStepStarted)}
@@ -110,7 +109,7 @@ def leaks(engine: Engine, world: World | None = None) -> list[str]:
         *_cgroups(world, known),
         *_mounts(engine, world),
         *ledgers(world),
-        *_links(engine, world, pool=POOL_MAX if running else 0),
+        *_links(engine, world),
         *_firewall(engine, world),
         *_disk(engine, world),
         *_exec_root(engine, world),
@@ -199,16 +198,13 @@ def _mounts(engine: Engine, world: World) -> Iterator[str]:
                     yield f"{place} is mounted in the mount namespace of process {pid}"
 
 
-def _links(engine: Engine, world: World, pool: int) -> Iterator[str]:
+def _links(engine: Engine, world: World) -> Iterator[str]:
     listed = json.loads(engine.in_namespace("ip", "-j", "-d", "link").stdout)
     networks = [s for s in world.living("network") if s.settings.driver == "bridge" and s.status is NetworkStatus.READY]
     bridges = {_bridge(state) for state in networks}
     veths = {f"veth{endpoint.endpoint_id[:7]}" for state in _alive(world).values() for endpoint in state.endpoints}
     names = {link["ifname"] for link in listed}
-    spare = [name for name in names if name.startswith("ishmael")]
-    if len(spare) > pool:
-        yield f"{len(spare)} unused veths: {spare}"
-    yield from (f"link {name} is nobody's" for name in sorted(names - bridges - veths - set(spare) - {"lo"}))
+    yield from (f"link {name} is nobody's" for name in sorted(names - bridges - veths - {"lo"}))
     yield from (f"link {name} is missing" for name in sorted((bridges | veths) - names))
 
 

@@ -222,10 +222,9 @@ def _bound_udp(address: str, port: int) -> socket.socket:
 
 
 def link_names() -> list[str]:
-    """Return the interfaces of the calling thread's namespace, without those of the driver's pool."""
+    """Return the interfaces of the calling thread's namespace."""
     with IPRoute() as host:
-        names = [link.get("ifname") for link in host.get_links()]
-    return [name for name in names if not name.startswith("ishmael")]
+        return [link.get("ifname") for link in host.get_links()]
 
 
 @contextlib.asynccontextmanager
@@ -248,7 +247,7 @@ async def open_world(
     thread.start()
     outside = await thread.call(lambda: namespaces.make_sandbox({}))
     try:
-        await thread.call(lambda: _connect_outside(outside.netns_fd, outside.route, outside.veth.outside))
+        await thread.call(lambda: _connect_outside(outside.netns_fd, outside.route))
         networking = LinuxNetworking(options, drivers)
         async with running(networking), trio.open_nursery() as nursery:
             world = World(networking, thread, outside.netns_fd, nursery)
@@ -263,9 +262,8 @@ async def open_world(
         thread.stop()
 
 
-def _connect_outside(netns_fd: int, outside: socket.socket, unused: int) -> None:
+def _connect_outside(netns_fd: int, outside: socket.socket) -> None:
     with netlink.open_socket(netlink.ROUTE) as route:
-        netlink.transact(route, [links.delete_link_at(unused)])  # the pair that every sandbox contains initially
         netlink.transact(route, [links.new_veth("uplink", "uplink", netns_fd)])
         for opened, addresses in (
             (route, (HOST_ADDRESS, HOST_ADDRESS6)),

@@ -26,7 +26,7 @@ from engine.drivers.ports.drift import Ledger, LiveEndpoint
 from engine.drivers.ports.network import NetworkSpec
 from engine.errors import Fault, PortError
 
-BRIDGE, ADDRESS, VETH_PAIR, SPARE, PORT = "bridge", "bridge address", "veth", "unused veth", "published port"
+BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
 OPENING, PARENT_LINK = "link opening", "parent interface"
 
 
@@ -39,25 +39,11 @@ class LinuxNetworkInspector:
         self._sandboxes = sandboxes
 
     async def look(self, ledger: Ledger) -> Sequence[Difference]:
-        found, differences = await self._kernel.links.call(lambda: self._look(ledger))
-        return [*differences, *await self._spares(found)]
+        return await self._kernel.links.call(lambda: self._look(ledger))
 
-    async def _spares(self, found: dict[str, Link]) -> list[Difference]:
-        """Return veth pairs that belong neither to an endpoint nor to the pool: an engine died while it connected a
-        running container. Pairs that the pool was creating belong to it after `pool_settled`."""
-        engine_id = self._kernel.options.engine_id
-        spares = {
-            link.index: name for name, link in found.items() if link.kind == "veth" and marks.is_spare(name, engine_id)
-        }
-        if not spares.keys() - self._sandboxes.unused_veths():
-            return []
-        await self._kernel.pool_settled()
-        in_use = self._sandboxes.unused_veths()
-        return [_difference(SPARE, Deviation.STRAY, name) for index, name in spares.items() if index not in in_use]
-
-    def _look(self, ledger: Ledger) -> tuple[dict[str, Link], list[Difference]]:
+    def _look(self, ledger: Ledger) -> list[Difference]:
         found = {link.name: link for link in links.all_links(self._kernel.route)}
-        return found, [
+        return [
             *self._bridges(ledger, found),
             *self._veths(ledger, found),
             *self._kernel.firewall.look(_rules(ledger.networks), _rules(ledger.changing)),
@@ -187,7 +173,7 @@ class LinuxNetworkInspector:
         match difference.kind:
             case "bridge":
                 self._networks.remove_bridge(difference.subject)
-            case "veth" | "unused veth" | "parent interface":
+            case "veth" | "parent interface":
                 self._networks.delete_link(difference.subject)
             case "link opening":
                 self._kernel.firewall.close_between(difference.subject)

@@ -32,10 +32,8 @@ def pair(join: Join, netns_fd: int, bridge: int) -> bytes:
 
 
 def attachment(join: Join, veth: int, bridge: int) -> list[bytes]:
-    """Return the requests that configure the host's end of an existing pair: its name, up, and the bridge (both by
-    index)."""
-    name, mtu = veth_name(join.endpoint.endpoint_id), networks.mtu_of(join.network)
-    return [links.set_link(veth, name=name, mtu=mtu, master=bridge, up=True), *bridge_port(join)]
+    """Return the requests that configure the host's end of an existing pair again. veth, bridge: indexes."""
+    return [links.set_link(veth, mtu=networks.mtu_of(join.network), master=bridge, up=True), *bridge_port(join)]
 
 
 def bridge_port(join: Join) -> list[bytes]:

@@ -1,16 +1,14 @@
 """Marks on an engine's objects in the kernel, so that other engines on the same host do not change them.
 
-Links have an alias with the ids of the network and the engine. Spare veths have no network yet, and contain a part of
-the engine's id in their name. Links of older versions have only the network's id, and belong to the engine whose log
-knows that network. A running engine holds an abstract socket named after its id, which disappears with its process.
+Links have an alias with the ids of the network and the engine. Links of older versions have only the network's id,
+and belong to the engine whose log knows that network. A running engine holds an abstract socket named after its id,
+which disappears with its process.
 """
 
 from __future__ import annotations
 
 import errno
-import re
 import socket
-import string
 import time
 
 import msgspec
@@ -20,9 +18,6 @@ from engine.drivers.linux.network.links import Link
 from engine.errors import Fault, PortError
 
 _ALIAS = "ishmael:"
-_SPARE = "ishmael"
-_SPARE_LETTERS = 4
-"""With the maximal number of digits after them, the interface's name has its maximal length."""
 ENDING_S = 6.0
 """The maximal time until the kernel has closed the sockets of a killed engine, on a busy host."""
 BETWEEN_TRIES_S = 0.05
@@ -51,19 +46,6 @@ def belongs_to(link: Link, network_id: NetworkID) -> bool:
     """Whether the link was created for this network."""
     mark = mark_of(link)
     return mark is not None and mark.network_id == network_id
-
-
-def spare_prefix(engine_id: str) -> str:
-    """Return the prefix of this engine's veths without a container; a number follows."""
-    number, letters = int(engine_id.replace("-", "") or "0", 16), ""
-    for _ in range(_SPARE_LETTERS if engine_id else 0):
-        number, digit = divmod(number, len(string.ascii_lowercase))
-        letters += string.ascii_lowercase[digit]
-    return _SPARE + letters
-
-
-def is_spare(name: str, engine_id: str) -> bool:
-    return re.fullmatch(rf"{spare_prefix(engine_id)}[0-9]+", name) is not None
 
 
 def announce(engine_id: str) -> socket.socket:

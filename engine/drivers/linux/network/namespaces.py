@@ -11,11 +11,8 @@ from __future__ import annotations
 import collections
 import contextlib
 import ctypes
-import errno
-import io
 import os
 import queue
-import secrets
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -28,16 +25,12 @@ import trio
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.sysctls import sysctl_path
 from engine.drivers.linux import user_namespaces
-from engine.drivers.linux.network import links, marks, netlink
-from engine.errors import Fault, PortError
+from engine.drivers.linux.network import links, netlink
 
 T = TypeVar("T")
 
 _LIBC = ctypes.CDLL(None, use_errno=True)  # a handle; looking it up for every call would double the cost of setns
 _CLONE_NEWNET = 0x40000000
-UNUSED_INTERFACE = "unused"
-_SPARES_MAX = 10_000
-"""The maximal number of digits in the name (marks.py)."""
 _LOOPBACK_INDEX = 1
 _REFILL_DELAY_S = 0.03
 _FIRST_FILL_DELAY_S = 0.25
@@ -154,26 +147,17 @@ def _unshare() -> None:
         raise OSError(number, f"unshare: {os.strerror(number)}")
 
 
-class Veth(msgspec.Struct, frozen=True, kw_only=True):
-    """A pair of interfaces, both down: one index at home, one inside a sandbox."""
-
-    outside: int
-    inside: int
-
-
 class ReadySandbox:
-    """A new namespace with lo up: its fd, a routing socket inside it, and an unused veth pair into it. The user closes
-    both."""
+    """A new namespace with lo up: its fd, and a routing socket inside it. The user closes both."""
 
-    __slots__ = ("netns_fd", "route", "veth")
+    __slots__ = ("netns_fd", "route")
 
-    def __init__(self, netns_fd: int, route: socket.socket, veth: Veth) -> None:
+    def __init__(self, netns_fd: int, route: socket.socket) -> None:
         self.netns_fd = netns_fd
         self.route = route
-        self.veth = veth
 
     def close(self) -> None:
-        """If nothing else holds the namespace, the kernel destroys it, and the veth pair with it."""
+        """If nothing else holds the namespace, the kernel destroys it."""
         os.close(self.netns_fd)
         self.route.close()
 
@@ -195,47 +179,8 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
 OURS = Owner()
 
 
-def make_veth(home: socket.socket, inside: socket.socket, netns_fd: int, prefix: str) -> Veth:
-    """Create an unused pair from the namespace of `home` into that of `inside`. prefix: of its name here."""
-    name = _make_spare(home, netns_fd, prefix)
-    return Veth(outside=links.index_of(home, name), inside=links.index_of(inside, UNUSED_INTERFACE))
-
-
-def _make_spare(home: socket.socket, netns_fd: int, prefix: str) -> str:
-    """The number in the name is selected here, because reading the kernel's number (`%d`) would take longer than
-    creating the pair. It is random, because recovery names a stray pair, and must not meet a new one of that name."""
-    for _ in range(_SPARES_MAX):
-        name = f"{prefix}{secrets.randbelow(_SPARES_MAX)}"
-        try:
-            netlink.transact(home, [links.new_veth(name, UNUSED_INTERFACE, netns_fd)])
-        except OSError as error:
-            if error.errno == errno.EEXIST:
-                continue
-            if error.errno != errno.EOPNOTSUPP:
-                raise
-            message = "this kernel has no veth interfaces: load them with `modprobe veth`"
-            raise PortError("network", message, fault=Fault.NOT_IMPLEMENTED, errno=errno.EOPNOTSUPP) from error
-        return name
-    raise PortError("network", f"no name is left for an interface that begins with {prefix}")
-
-
-def make_sandbox(sysctls: Mapping[str, str], owner: Owner = OURS, engine_id: str = "") -> ReadySandbox:
-    """Create a namespace. Runs on a NamespaceThread, at home before and after."""
-    with contextlib.closing(netlink.open_socket(netlink.ROUTE)) as outside:
-        netns_fd, route = _make(sysctls, owner)
-        return ReadySandbox(netns_fd, route, make_veth(outside, route, netns_fd, marks.spare_prefix(engine_id)))
-
-
-def make_bare(sysctls: Mapping[str, str], owner: Owner = OURS) -> int:
-    """Create a namespace with only lo, up, for a container without endpoints. Return its fd. Runs on a NamespaceThread.
-    Prepared namespaces are not used, because removing the unused veth takes 30 ms."""
-    netns_fd, route = _make(sysctls, owner)
-    route.close()
-    return netns_fd
-
-
-def _make(sysctls: Mapping[str, str], owner: Owner) -> tuple[int, socket.socket]:
-    """Return a namespace with lo up and `sysctls` written, and a routing socket inside."""
+def make_sandbox(sysctls: Mapping[str, str], owner: Owner = OURS) -> ReadySandbox:
+    """Create a namespace with lo up and `sysctls` written. Runs on a NamespaceThread, at home before and after."""
     home = open_current()
     netns_fd = -1
     try:
@@ -257,7 +202,7 @@ def _make(sysctls: Mapping[str, str], owner: Owner) -> tuple[int, socket.socket]
         raise
     finally:
         os.close(home)
-    return netns_fd, route
+    return ReadySandbox(netns_fd, route)
 
 
 def write_sysctls(sysctls: Mapping[str, str]) -> None:
@@ -265,8 +210,11 @@ def write_sysctls(sysctls: Mapping[str, str]) -> None:
     for name, value in sysctls.items():
         path = sysctl_path(name)
         try:
-            with open(path, "wb", buffering=io.DEFAULT_BUFFER_SIZE) as file:
-                file.write(value.encode())
+            fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)  # a file object would make three more system calls
+            try:
+                os.write(fd, value.encode())
+            finally:
+                os.close(fd)
         except OSError as error:
             error.filename = path  # errors about a value come from the write, without a name
             raise
@@ -286,14 +234,8 @@ class SandboxPool:
     """`size` prepared sandboxes, refilled in the background."""
 
     def __init__(
-        self,
-        thread: NamespaceThread,
-        size: int,
-        sysctls: Mapping[str, str],
-        id_map: IdMap | None = None,
-        engine_id: str = "",
+        self, thread: NamespaceThread, size: int, sysctls: Mapping[str, str], id_map: IdMap | None = None
     ) -> None:
-        self._engine_id = engine_id
         self._owner = Owner(id_map=id_map)
         self._thread = thread
         self._size = size
@@ -301,15 +243,10 @@ class SandboxPool:
         self._ready: collections.deque[ReadySandbox] = collections.deque()
         self._wanted, self._joined = trio.Event(), trio.Event()
 
-    @property
-    def veths(self) -> frozenset[int]:
-        """Return the indexes of the host's ends of the unused pairs."""
-        return frozenset(ready.veth.outside for ready in list(self._ready))
-
     async def take(self, owner: Owner = OURS) -> ReadySandbox:
         """Return a prepared sandbox, or a new one if the pool is empty or its namespaces belong to another user."""
         if owner != self._owner:
-            return await self._thread.call(lambda: make_sandbox(self._sysctls, owner, self._engine_id))
+            return await self._thread.call(lambda: make_sandbox(self._sysctls, owner))
         self._wanted.set()
         if self._ready:
             return self._ready.popleft()
@@ -320,7 +257,7 @@ class SandboxPool:
         self._joined.set()
 
     async def _make(self) -> ReadySandbox:
-        return await self._thread.call(lambda: make_sandbox(self._sysctls, self._owner, self._engine_id))
+        return await self._thread.call(lambda: make_sandbox(self._sysctls, self._owner))
 
     async def run(self) -> None:
         """Keep the pool full until cancelled; then release its namespaces."""

@@ -26,7 +26,6 @@ from engine.aggregates.values.network_drivers import OVERLAY
 from engine.drivers.linux.network import hostports, links, namespaces, netlink, networks, plugin_links
 from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import (
-    attachment,
     bridge_port,
     configuration,
     default_routes,
@@ -40,7 +39,7 @@ from engine.drivers.linux.network.joining import (
     veth_name,
 )
 from engine.drivers.linux.network.link_driver import LinkDriver
-from engine.drivers.linux.network.namespaces import Owner, ReadySandbox, Veth
+from engine.drivers.linux.network.namespaces import Owner, ReadySandbox
 from engine.drivers.linux.network.nft_elements import Publication
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.userland_proxy import Relays
@@ -88,14 +87,16 @@ class LinuxSandboxes:
     ) -> int:
         """Return the fd of a namespace with lo up and `sysctls` (`net.*`) written; the caller closes it. `join` or
         `leave` (possibly without joins) must follow, because until then a socket of the driver holds the namespace,
-        too. joined: endpoints follow immediately; otherwise a bare namespace is created instead of taking one from the
-        pool."""
+        too. joined: endpoints follow immediately; otherwise nothing needs to follow, and the namespace is not one of
+        the pool, whose sysctls are for endpoints."""
         owner = Owner(id_map=self._kernel.options.id_map if remapped else None, beside=beside)
         if not joined:
             try:
-                return await self._kernel.links.call(lambda: namespaces.make_bare(sysctls, owner))
+                bare = await self._kernel.links.call(lambda: namespaces.make_sandbox(sysctls, owner))
             except OSError as error:
                 raise _sysctl_failed(error) from error
+            bare.route.close()
+            return bare.netns_fd
         ready = await self._kernel.pool.take(owner)
         wanted = {name: value for name, value in sysctls.items() if self._kernel.pool_sysctls.get(name) != value}
         if wanted:
@@ -137,7 +138,7 @@ class LinuxSandboxes:
         try:
             for join in linked:
                 held.append((join, self._reserve(join)))
-            if linked or ready is not None:
+            if linked:
                 await self._kernel.links.call(lambda: self._join(netns_fd, linked, ready))
         except BaseException:
             for _, reservations in held:
@@ -209,12 +210,6 @@ class LinuxSandboxes:
             netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
             self._hold(container_id, join, self._reserve(join, tolerant=True), netns_fd)
 
-    def unused_veths(self) -> frozenset[int]:
-        """Return the indexes of the host's ends of pairs without an endpoint: the pool's, and those of starts in
-        progress."""
-        opened = {ready.veth.outside for ready in self._opened.values()}
-        return frozenset(opened) | self._kernel.pool.veths
-
     def let_all_go(self) -> None:
         """Close all resources for sandboxes at the end of the driver. Containers and their DNAT continue."""
         for container_id in list(self._opened):
@@ -275,7 +270,6 @@ class LinuxSandboxes:
         made: list[int] = []
         made_inside: list[int] = []
         inside = ready.route if ready is not None else _route_inside(netns_fd)
-        veth = ready.veth if ready is not None else None
         try:
             for join in joins:
                 _check_default_routes(netns_fd, join)
@@ -283,12 +277,9 @@ class LinuxSandboxes:
                 if driver is not None:
                     self._connect_inside(netns_fd, inside, join, driver, made_inside)
                 elif is_bridged(join):
-                    self._connect(netns_fd, inside, join, veth, made)
-                    veth = None
+                    self._connect(netns_fd, inside, join, made)
                 elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
                     _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
-            if veth is not None:
-                self._delete_at(veth.outside)
             for join in joins:
                 if join.openings and self._is_apart(join):
                     self._open_between(join)
@@ -306,7 +297,7 @@ class LinuxSandboxes:
             if ready is None:
                 inside.close()
 
-    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, ready: Veth | None, made: list[int]) -> None:
+    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, made: list[int]) -> None:
         route = self._kernel.route
         try:
             bridge = links.index_of(route, networks.bridge_name(join.network))
@@ -315,23 +306,17 @@ class LinuxSandboxes:
             raise PortError("join", message, fault=Fault.NOT_FOUND) from error
         name = veth_name(join.endpoint.endpoint_id)
         try:
-            if ready is not None:
-                veth = ready
-                made.append(veth.outside)
-                self._anew(name, attachment(join, veth.outside, bridge))
-            else:
-                self._anew(name, [pair(join, netns_fd, bridge)])
-                veth = Veth(outside=links.index_of(route, name), inside=links.index_of(inside, join.interface))
-                made.append(veth.outside)
-                netlink.transact(route, bridge_port(join))
+            self._anew(name, [pair(join, netns_fd, bridge)])
+            made.append(links.index_of(route, name))
+            index = links.index_of(inside, join.interface)
+            netlink.transact(route, bridge_port(join))
         except OSError as error:
             raise _attachment_failed(join, error) from error
         if not self._kernel.options.filters_ipv6:
             _deafen(join)
         if join.has_ipv6:
-            _allow_ipv6(netns_fd, namespaces.UNUSED_INTERFACE if ready is not None else join.interface)
-        named = [] if ready is None else [identity(join, veth.inside)]
-        netlink.transact(inside, [*named, *configuration(join, veth.inside)])
+            _allow_ipv6(netns_fd, join.interface)
+        netlink.transact(inside, configuration(join, index))
         _write_sysctls(netns_fd, join)
 
     def _anew(self, name: str, requests: Sequence[bytes]) -> None:

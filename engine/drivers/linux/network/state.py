@@ -120,11 +120,6 @@ class Kernel:
         make = partial(socket.socket, family, kind)
         return trio.socket.from_stdlib_socket(await self.names.call(make) if self.uplink else make())
 
-    async def pool_settled(self) -> None:
-        """Wait until the sandboxes that the pool was creating at the call are in it."""
-        await self._pool_thread.call(lambda: None)
-        await trio.lowlevel.checkpoint()  # of two tasks that wake together, either may run first
-
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Open everything, write the base rules, and keep the pool full until cancelled. Call it from a thread in the
         engine's namespace."""
@@ -132,13 +127,8 @@ class Kernel:
             thread.start(self.uplink.open() if self.uplink else -1)
         try:
             await self.links.call(self._open)
-            self._pool = SandboxPool(
-                self._pool_thread,
-                self.options.pool_size,
-                self.pool_sysctls,
-                self.options.id_map,
-                self.options.engine_id,
-            )
+            options = self.options
+            self._pool = SandboxPool(self._pool_thread, options.pool_size, self.pool_sysctls, options.id_map)
             async with trio.open_nursery() as nursery:
                 self.nursery = nursery
                 run_forever(nursery, "network-pool", self._pool.run)
