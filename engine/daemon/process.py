@@ -9,7 +9,6 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from engine import handshakes
 from engine.api.operations import stack_dump
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -17,6 +16,7 @@ from engine.config.reload import left_alone, log_level
 from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.errors import PortError
+from engine.sockets import handshakes
 
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator

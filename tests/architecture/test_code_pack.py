@@ -80,7 +80,7 @@ texts = code_packer.watch_generators()
 with code_pack.packed(sys.argv[1]):
     import attrs, dataclasses
     boats = [make("Boat", [sys.argv[2]]) for make in (attrs.make_class, dataclasses.make_dataclass)]
-print(*[boat("pequod") for boat in boats], bool(texts))
+print(*[boat("pequod") for boat in boats], any(f"self.{sys.argv[2]}" in text for text in texts))
 if sys.argv[3:]:
     code_packer.write_pack([attrs, sys.modules["attr._make"], dataclasses], texts, sys.argv[1])
 """
@@ -89,8 +89,8 @@ if sys.argv[3:]:
         command = [sys.executable, "-c", program, str(tmp_path / "pack"), *arguments]
         return subprocess.check_output(command, text=True).split()
 
-    assert run("name", "write") == ["Boat(name='pequod')", "Boat(name='pequod')", "True"]
-    assert run("name") == ["Boat(name='pequod')", "Boat(name='pequod')", "False"]
+    assert run("mast", "write") == ["Boat(mast='pequod')", "Boat(mast='pequod')", "True"]
+    assert run("mast") == ["Boat(mast='pequod')", "Boat(mast='pequod')", "False"]
     assert run("hull") == ["Boat(hull='pequod')", "Boat(hull='pequod')", "True"]
 
 

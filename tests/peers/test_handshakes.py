@@ -13,9 +13,9 @@ import httpx
 import pytest
 import trio
 
-from engine import handshakes
 from engine.aggregates.values.cluster import Role
-from engine.handshakes import THREADS_MAX, Handshake
+from engine.sockets import handshakes
+from engine.sockets.handshakes import THREADS_MAX, Handshake
 from tests.peers.test_certificates import ECDSA, NO_NAME, der
 from tests.peers.test_floods import LongestStep
 from tests.peers.test_server import HOST, echoes, keys_of, served

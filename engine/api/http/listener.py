@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from engine.accepting import accept_forever
 from engine.api.http.app import EngineApp
 from engine.api.http.connection import Connection
 from engine.api.http.peer import Peer
 from engine.api.http.protocols import Server
 from engine.bulkhead import Bulkhead
+from engine.sockets.accepting import accept_forever
 
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator

@@ -12,11 +12,11 @@ from collections.abc import Callable
 
 import trio
 
-from engine.accepting import accept_forever
 from engine.bulkhead import Bulkhead
 from engine.drivers.linux.tls_socket import TlsSocket
 from engine.drivers.ports.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
 from engine.errors import Fault, PortError
+from engine.sockets.accepting import accept_forever
 
 UNTIMELY = (9, 10)
 """OpenSSL's codes for a certificate that is not valid yet, or no longer."""

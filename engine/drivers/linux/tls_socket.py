@@ -17,7 +17,7 @@ from collections.abc import Iterator
 
 import trio
 
-from engine.handshakes import Handshake
+from engine.sockets.handshakes import Handshake
 
 HEAD_BYTES = 5
 """Of a record: its type, a version, and two bytes with its length (RFC 8446, 5.1)."""

@@ -18,7 +18,6 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from engine.accepting import accept_forever
 from engine.build.wire import M, Message
 from engine.bulkhead import Bulkhead
 from engine.config.daemon import NriConfig
@@ -28,6 +27,7 @@ from engine.drivers.plugins.ttrpc import ANSWER_S, Connection, Request, read
 from engine.drivers.ports.nri import Adjustment, Listing, NriContainer
 from engine.errors import PortError
 from engine.printable import printable
+from engine.sockets.accepting import accept_forever
 
 logger = logging.getLogger("ishmael.nri")
 REGISTRATION_S = 30

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import trio
 
-from engine.accepting import accept_forever
 from engine.bulkhead import Bulkhead
+from engine.sockets.accepting import accept_forever
 
 
 class Place:

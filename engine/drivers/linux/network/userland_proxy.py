@@ -16,9 +16,9 @@ from functools import partial
 
 import trio
 
-from engine.accepting import SHORT_OF_DESCRIPTORS
 from engine.bulkhead import Bulkhead
 from engine.drivers.linux.network.connections import Place, Places, serve_connections
+from engine.sockets.accepting import SHORT_OF_DESCRIPTORS
 
 _CHUNK_BYTES = 65536
 _UDP_IDLE_S = 90

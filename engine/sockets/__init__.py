@@ -1,0 +1,1 @@
+"""What all listeners and all TLS connections of the engine share."""
