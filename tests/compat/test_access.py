@@ -106,6 +106,12 @@ def test_a_handshake_has_a_limit(engine: Engine, folder: Path) -> None:
         assert b"OK" not in exchange(wire, b"GET /_ping HTTP/1.0\r\n\r\n")
 
 
+def test_a_long_request_that_follows_the_handshake_at_once_is_no_part_of_it(engine: Engine, folder: Path) -> None:
+    request = b"GET /_ping HTTP/1.0\r\nX-Long: " + 200_000 * b"x" + b"\r\n\r\n"
+    for _ in range(20):
+        assert b"OK" in exchange(secure(engine, folder, "carol"), request)
+
+
 def test_strangers_do_not_keep_clients_out(engine: Engine, folder: Path) -> None:
     assert b"OK" not in exchange(connected(engine, 2376), b"GET /_ping HTTP/1.0\r\n\r\n")
     with contextlib.ExitStack() as stack:

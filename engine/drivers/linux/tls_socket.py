@@ -44,7 +44,7 @@ class TlsSocket(trio.abc.Stream):
     async def do_handshake(self, host: str) -> bytes:
         """Return the certificate (DER) of the other side, which is `host`; b"" if it has shown none. After an error or
         a cancellation the stream can only be closed."""
-        handshake = Handshake(self._tls, self._incoming, host)
+        handshake = Handshake(self._tls, self._incoming, host, of_nodes=True)
         with self._translated():
             while not await handshake.step():
                 await self._flush()
