@@ -15,9 +15,10 @@ import msgspec
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import patterns
 
-VALUES_MAX, PATTERNS_MAX, PATTERN_BYTES_MAX = 1024, 32, 256 << 10
-"""Each value is compared with each object, on the event loop. These are the limits for the values of one request, for
-the names among them that are regular expressions, and for the memory of a compiled one."""
+VALUES_MAX = 1024
+"""Of one request. Each value is compared with each object, on the event loop."""
+PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 100_000
+"""For all names of a request that are not plain words: number, characters, and the size of their programs."""
 _PLAIN = re.compile(r"[\w/-]*")
 _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
 _FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
@@ -89,25 +90,29 @@ def parse(text: str) -> Filters:
     filters = Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
     if sum(map(len, filters.values.values())) > VALUES_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {VALUES_MAX} values")
-    if sum(not _PLAIN.fullmatch(value) for value in filters.get("name")) > PATTERNS_MAX:
-        raise Rejected(Reason.INVALID, f"invalid filter 'name': more than {PATTERNS_MAX} regular expressions")
+    _matcher(filters.get("name"))
     return filters
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=8)
 def _matcher(values: tuple[str, ...]) -> Callable[[str], bool]:
-    """Return whether any of the values matches a part of a text. Plain words need no regular expression."""
+    """Return whether any of the values matches a part of a text. Raises Rejected(INVALID) beyond the limits."""
     words = [value for value in values if _PLAIN.fullmatch(value)]
-    compiled = [pattern for value in values if not _PLAIN.fullmatch(value) and (pattern := _pattern(value))]
+    texts = [value for value in values if not _PLAIN.fullmatch(value)]
+    too_much = Rejected(Reason.INVALID, "invalid filter 'name': too many or too large regular expressions")
+    if len(texts) > PATTERNS_MAX or sum(map(len, texts)) > PATTERNS_LENGTH_MAX:
+        raise too_much
+    compiled: list[patterns.Pattern] = []
+    for text in texts:
+        try:
+            compiled.append(patterns.compiled(text))
+        except patterns.TooLargeError as error:
+            raise too_much from error
+        except ValueError:
+            continue  # an invalid expression matches nothing, as in moby
+        if sum(each.programsize for each in compiled) > INSTRUCTIONS_MAX:
+            raise too_much
     return lambda text: any(map(text.__contains__, words)) or any(pattern.search(text) for pattern in compiled)
-
-
-def _pattern(text: str) -> patterns.Pattern | None:
-    """Return None, which matches nothing, for an invalid expression, as in moby."""
-    try:
-        return patterns.compiled(text, PATTERN_BYTES_MAX)
-    except ValueError:
-        return None
 
 
 def _has_label(wanted: str, labels: Mapping[str, str]) -> bool:

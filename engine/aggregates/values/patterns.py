@@ -10,6 +10,10 @@ from collections.abc import Iterator
 from typing import Protocol
 
 
+class TooLargeError(ValueError):
+    """A valid expression whose program needs more than RE2's 8 MiB."""
+
+
 class Match(Protocol):
     """The span of a match."""
 
@@ -21,6 +25,11 @@ class Match(Protocol):
 class Pattern(Protocol):
     """A compiled expression. Returns None if there is no match."""
 
+    @property
+    def programsize(self) -> int:
+        """The number of its instructions."""
+        ...
+
     def search(self, text: str) -> Match | None: ...
 
     def fullmatch(self, text: str) -> Match | None: ...
@@ -28,14 +37,16 @@ class Pattern(Protocol):
     def finditer(self, text: str) -> Iterator[Match]: ...
 
 
-def compiled(text: str, bytes_max: int = 8 << 20) -> Pattern:
-    """Raises ValueError in Go's words if the text is not a valid expression, or needs more memory than `bytes_max`."""
+def compiled(text: str) -> Pattern:
+    """Raises ValueError in Go's words if the text is not a valid expression, or TooLargeError."""
     import re2
 
     options = re2.Options()
-    options.log_errors, options.max_mem = False, bytes_max
+    options.log_errors = False
     try:
         pattern: Pattern = re2.compile(text, options)
     except re2.error as error:
-        raise ValueError(f"error parsing regexp: {error.args[0].decode(errors='replace')}") from error
+        words = error.args[0].decode(errors="replace")
+        kind = TooLargeError if words.startswith("pattern too large") else ValueError
+        raise kind(f"error parsing regexp: {words}") from error
     return pattern
