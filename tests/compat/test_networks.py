@@ -204,6 +204,11 @@ def test_a_repeated_inspection_follows_the_owner_of_a_shared_network(engine: Eng
     assert engine.json("/containers/third/json") == engine.json("/containers/third/json?size=0")
 
 
+def test_an_interface_without_an_ipv6_network_has_ipv6_off_whatever_the_default(engine: Engine) -> None:
+    default = "--sysctl=net.ipv6.conf.default.disable_ipv6=0"
+    assert engine.out("run", "--rm", default, "busybox", "cat", "/proc/sys/net/ipv6/conf/eth0/disable_ipv6") == "1"
+
+
 def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:
     """NET-01, NET-04, NET-06."""
     engine.cli("network", "create", "yard")

@@ -9,7 +9,6 @@ host's administrator.
 from __future__ import annotations
 
 import json
-import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -79,7 +78,7 @@ def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
                 nft.apply(elements)
             return read(nft, policy.families)
         finally:
-            threading.Thread(target=nft.close, name="nft-close").start()  # waits 10 ms for the kernel
+            nft.close()
 
 
 def without_others(found: Tables, engine_id: str, own_bridges: frozenset[str]) -> Tables:

@@ -77,7 +77,7 @@ def new_bridge(name: str, mtu: int = 0) -> bytes:
 def new_veth(
     name: str, peer: str, netns_fd: int, *, mtu: int = 0, master: int = 0, mac_address: str = "", up: bool = False
 ) -> bytes:
-    """Return a new veth pair: `name` here (the kernel replaces `%d` by a number), `peer` inside the namespace.
+    """Return a new veth pair: `name` here, `peer` inside the namespace.
 
     mtu: of both. master, up: of the end here; the other one is down. mac_address: the other end's. All of it is one
     request, because each waits for the RTNL lock, which all namespaces of the host share.

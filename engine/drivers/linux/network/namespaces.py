@@ -130,11 +130,6 @@ def open_current() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
-def open_of_process(pid: int) -> int:
-    """Return a process's network namespace. Raises OSError if the process has exited."""
-    return os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-
-
 def _set_namespace(netns_fd: int) -> None:
     if _LIBC.setns(netns_fd, _CLONE_NEWNET) != 0:
         number = ctypes.get_errno()
@@ -150,11 +145,12 @@ def _unshare() -> None:
 class ReadySandbox:
     """A new namespace with lo up: its fd, and a routing socket inside it. The user closes both."""
 
-    __slots__ = ("netns_fd", "route")
+    __slots__ = ("has_own_sysctls", "netns_fd", "route")
 
     def __init__(self, netns_fd: int, route: socket.socket) -> None:
         self.netns_fd = netns_fd
         self.route = route
+        self.has_own_sysctls = False
 
     def close(self) -> None:
         """If nothing else holds the namespace, the kernel destroys it."""
@@ -263,7 +259,7 @@ class SandboxPool:
         """Keep the pool full until cancelled; then release its namespaces."""
         try:
             with trio.move_on_after(_FIRST_FILL_DELAY_S):  # the engine's recovery needs the same lock and interpreter
-                await self._wanted.wait()
+                await self._joined.wait()
             while True:
                 while len(self._ready) < self._size:
                     self._ready.append(await self._make())

@@ -85,10 +85,9 @@ class LinuxSandboxes:
         remapped: bool = False,
         beside: int = 0,
     ) -> int:
-        """Return the fd of a namespace with lo up and `sysctls` (`net.*`) written; the caller closes it. `join` or
-        `leave` (possibly without joins) must follow, because until then a socket of the driver holds the namespace,
-        too. joined: endpoints follow immediately; otherwise nothing needs to follow, and the namespace is not one of
-        the pool, whose sysctls are for endpoints."""
+        """Return the fd of a namespace with lo up and `sysctls` (`net.*`) written; the caller closes it. joined: it is
+        one of the pool, and `join` or `leave` (possibly without joins) must follow, because until then a socket of the
+        driver holds it, too."""
         owner = Owner(id_map=self._kernel.options.id_map if remapped else None, beside=beside)
         if not joined:
             try:
@@ -100,6 +99,7 @@ class LinuxSandboxes:
         ready = await self._kernel.pool.take(owner)
         wanted = {name: value for name, value in sysctls.items() if self._kernel.pool_sysctls.get(name) != value}
         if wanted:
+            ready.has_own_sysctls = True
             try:
                 await self._kernel.links.call(lambda: namespaces.write_sysctls(wanted), netns_fd=ready.netns_fd)
             except OSError as error:
@@ -270,6 +270,7 @@ class LinuxSandboxes:
         made: list[int] = []
         made_inside: list[int] = []
         inside = ready.route if ready is not None else _route_inside(netns_fd)
+        pristine = ready is not None and not ready.has_own_sysctls
         try:
             for join in joins:
                 _check_default_routes(netns_fd, join)
@@ -277,7 +278,7 @@ class LinuxSandboxes:
                 if driver is not None:
                     self._connect_inside(netns_fd, inside, join, driver, made_inside)
                 elif is_bridged(join):
-                    self._connect(netns_fd, inside, join, made)
+                    self._connect(netns_fd, inside, join, made, pristine=pristine)
                 elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
                     _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
             for join in joins:
@@ -297,7 +298,8 @@ class LinuxSandboxes:
             if ready is None:
                 inside.close()
 
-    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, made: list[int]) -> None:
+    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, made: list[int], *, pristine: bool) -> None:
+        """pristine: new interfaces of the namespace have IPv6 off."""
         route = self._kernel.route
         try:
             bridge = links.index_of(route, networks.bridge_name(join.network))
@@ -306,7 +308,7 @@ class LinuxSandboxes:
             raise PortError("join", message, fault=Fault.NOT_FOUND) from error
         name = veth_name(join.endpoint.endpoint_id)
         try:
-            self._anew(name, [pair(join, netns_fd, bridge)])
+            self._make_pair(name, pair(join, netns_fd, bridge))
             made.append(links.index_of(route, name))
             index = links.index_of(inside, join.interface)
             netlink.transact(route, bridge_port(join))
@@ -315,22 +317,24 @@ class LinuxSandboxes:
         if not self._kernel.options.filters_ipv6:
             _deafen(join)
         if join.has_ipv6:
-            _allow_ipv6(netns_fd, join.interface)
+            _switch_ipv6(netns_fd, join.interface, on=True)
+        elif not pristine:
+            with contextlib.suppress(FileNotFoundError):  # no IPv6 in the kernel, or an MTU below 1280
+                _switch_ipv6(netns_fd, join.interface, on=False)
         netlink.transact(inside, configuration(join, index))
         _write_sysctls(netns_fd, join)
 
-    def _anew(self, name: str, requests: Sequence[bytes]) -> None:
-        """Execute requests that create the veth's name. A killed engine may have left it for a container that still
-        runs."""
+    def _make_pair(self, name: str, request: bytes) -> None:
+        """A killed engine may have left a pair of this name for a container that still runs."""
         try:
-            netlink.transact(self._kernel.route, requests)
+            netlink.transact(self._kernel.route, [request])
         except netlink.Refused as refused:
             if refused.errno != errno.EEXIST:
                 raise
         else:
             return
         self._delete(name)
-        netlink.transact(self._kernel.route, requests)
+        netlink.transact(self._kernel.route, [request])
 
     def _connect_inside(
         self, netns_fd: int, inside: socket.socket, join: Join, driver: LinkDriver, made: list[int]
@@ -418,7 +422,7 @@ class LinuxSandboxes:
 
 def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
     if join.has_ipv6:
-        _allow_ipv6(netns_fd, join.interface)
+        _switch_ipv6(netns_fd, join.interface, on=True)
     netlink.transact(inside, [identity(join, index), *configuration(join, index)])
     _write_sysctls(netns_fd, join)
 
@@ -467,11 +471,12 @@ def _deafen(join: Join) -> None:
         namespaces.write_sysctls({f"net.ipv6.conf.{veth_name(join.endpoint.endpoint_id)}.disable_ipv6": "1"})
 
 
-def _allow_ipv6(netns_fd: int, interface: str) -> None:
+def _switch_ipv6(netns_fd: int, interface: str, *, on: bool) -> None:
     home = namespaces.open_current()
     try:
         with namespaces.entered(netns_fd, home):
-            namespaces.write_sysctls({f"net.ipv6.conf.{interface.replace('.', '/')}.disable_ipv6": "0"})
+            name = f"net.ipv6.conf.{interface.replace('.', '/')}.disable_ipv6"
+            namespaces.write_sysctls({name: "0" if on else "1"})
     finally:
         os.close(home)
 
@@ -514,7 +519,9 @@ def _attachment_failed(join: Join, error: OSError) -> PortError:
     number = error.errno or 0
     veth, bridge = veth_name(join.endpoint.endpoint_id), networks.bridge_name(join.network)
     words = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
-    if number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside.
+    if number == errno.EOPNOTSUPP:
+        words = "this kernel has no veth interfaces: load them with `modprobe veth`"
+    elif number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside. The words are moby's.
         words = f'error renaming interface "{veth}" to "{join.interface}": file exists'
     return PortError("join", f"failed to set up container networking: {words}", errno=number)
 
