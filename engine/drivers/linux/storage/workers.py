@@ -8,6 +8,7 @@ imports takes as long as unpacking a small layer, and an image has many layers.
 from __future__ import annotations
 
 import fcntl
+import io
 import json
 import os
 import socket
@@ -33,9 +34,10 @@ _IDLE_S = 4.0
 
 
 class Worker:
-    """A running worker. `outcome` reads the lines that it reports."""
+    """A running worker. `outcome` reads the lines that it reports. lifeline: the worker dies when this closes."""
 
-    def __init__(self, operation: str, process: trio.Process) -> None:
+    def __init__(self, operation: str, process: trio.Process, lifeline: io.FileIO) -> None:
+        self._lifeline = lifeline
         self._operation = operation
         self.process = process
         self._unread = b""
@@ -91,6 +93,16 @@ class Worker:
                 async for chunk in source:
                     await stdin.send_all(chunk)
 
+    async def end(self) -> None:
+        """Kill the worker if it still runs, reap it, and close its pipes."""
+        if self.process.returncode is None:
+            self.process.kill()
+        with self._lifeline, trio.CancelScope(shield=True):
+            await self.process.wait()
+            for pipe in (self.process.stdin, self.process.stdout, self.process.stderr):
+                if pipe is not None:
+                    await pipe.aclose()
+
     async def _message(self, noise: list[str]) -> dict[str, Any] | None:
         """Return the next JSON line; None at the end. Other lines are added to `noise`."""
         stderr = self.process.stderr
@@ -117,8 +129,8 @@ class Worker:
 class _Steady:
     """A worker that stays for further tasks."""
 
-    def __init__(self, operation: str, process: trio.Process, packets: socket.socket) -> None:
-        self.worker = Worker(operation, process)
+    def __init__(self, worker: Worker, packets: socket.socket) -> None:
+        self.worker = worker
         self._packets = packets
         self.idle_since = 0.0
 
@@ -138,7 +150,7 @@ class _Steady:
 
     async def end(self) -> None:
         self._packets.close()
-        await _ended(self.worker.process)
+        await self.worker.end()
 
 
 class Workers:
@@ -198,11 +210,11 @@ class Workers:
     async def start(self, task: str, fields: Mapping[str, object], *, stdin: int, stdout: int) -> AsyncIterator[Worker]:
         """Yield a worker. If it still runs at the end of the block, it is killed and reaped."""
         with self._working():
-            process = await _open(task, fields, stdin=stdin, stdout=stdout, env=self._environment)
+            worker = await _open(task, task, fields, stdin=stdin, stdout=stdout, env=self._environment)
             try:
-                yield Worker(task, process)
+                yield worker
             finally:
-                await _ended(process)
+                await worker.end()
 
     @contextmanager
     def _working(self) -> Iterator[None]:
@@ -223,27 +235,25 @@ class Workers:
     async def _start_steady(self, operation: str) -> _Steady:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            process = await _open(
-                "serve", {"control": theirs.fileno()}, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-                pass_fds=(theirs.fileno(),), env=self._environment,
+            worker = await _open(
+                operation, "serve", {"control": theirs.fileno()}, theirs.fileno(),
+                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=self._environment,
             )  # fmt: skip
-        return _Steady(operation, process, ours)
+        return _Steady(worker, ours)
 
 
-async def _open(task: str, fields: Mapping[str, object], **options: Any) -> trio.Process:
-    argv = [sys.executable, "-I", "-S", "-c", _BOOT, import_path(), task, json.dumps(fields)]
-    return await trio.lowlevel.open_process(argv, stderr=subprocess.PIPE, cwd="/", **options)
-
-
-async def _ended(process: trio.Process) -> None:
-    """Kill a worker that still runs, reap it, close its pipes."""
-    if process.returncode is None:
-        process.kill()
-    with trio.CancelScope(shield=True):
-        await process.wait()
-        for pipe in (process.stdin, process.stdout, process.stderr):
-            if pipe is not None:
-                await pipe.aclose()
+async def _open(operation: str, task: str, fields: Mapping[str, object], *fds: int, **options: Any) -> Worker:
+    theirs, ours = os.pipe()
+    lifeline = io.FileIO(ours, "w")
+    try:
+        argv = [sys.executable, "-I", "-S", "-c", _BOOT, import_path(), task, json.dumps(fields), str(theirs)]
+        options.update(stderr=subprocess.PIPE, cwd="/", pass_fds=(theirs, *fds))
+        return Worker(operation, await trio.lowlevel.open_process(argv, **options), lifeline)
+    except BaseException:
+        lifeline.close()
+        raise
+    finally:
+        os.close(theirs)
 
 
 def import_path() -> str:
