@@ -22,6 +22,7 @@ from typing import Any
 import trio
 import trio.testing
 
+from engine.aggregates.catalog import DRIFT
 from engine.projections.containers import Containers
 from engine.projections.events_feed import EventsFeed
 from engine.projections.execs import Execs
@@ -184,9 +185,15 @@ class Simulation:
         self._faults.heal()
         self._outcome.story.append(f"{trio.current_time():.3f} healed")
         await self._let_clients(lives, 2, 4)
+        await self._repair_what_was_left(lives)
         await self._come_to_rest(machine, lives)
         await self._remove_everything(lives)
         await self._come_to_rest(machine, lives, empty=True)
+
+    async def _repair_what_was_left(self, lives: Lives) -> None:
+        """An engine gives a repair up after three failures, and records that. Then its operator runs the doctor."""
+        if lives.engine is not None and lives.engine.reactor_context.application.state(DRIFT, "host").open:
+            await self._clients[-1].ask("POST", "/drift/repair")
 
     async def _let_clients(self, lives: Lives, number: int, steps: int) -> None:
         async with trio.open_nursery() as nursery:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 FOUND = {
+    21004521: "a repair that fails three times, and is left to the doctor",
     19000226: "a restart that rounding makes a nanosecond early",
     17000718: "a repair that fails once during the recovery",
     17000874: "a slow disconnect that releases the address of the next run",
