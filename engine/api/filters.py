@@ -17,7 +17,7 @@ from engine.aggregates.values import patterns
 
 VALUES_MAX = 1024
 """Of one request. Each value is compared with each object, on the event loop."""
-PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 100_000
+PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 10_000
 """For all names of a request that are not plain words: number, characters, and the size of their programs."""
 _PLAIN = re.compile(r"[\w/-]*")
 _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
@@ -90,7 +90,7 @@ def parse(text: str) -> Filters:
     filters = Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
     if sum(map(len, filters.values.values())) > VALUES_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {VALUES_MAX} values")
-    _matcher(filters.get("name"))
+    _matcher(filters.get("name"))  # refuses now, also if there is no object to match
     return filters
 
 

@@ -80,12 +80,13 @@ def test_filters_have_limits() -> None:
     with pytest.raises(Rejected, match="more than 1024 values"):
         filters.parse(json.dumps({"name": names, "id": ["a"]}))
     assert filters.parse(json.dumps({"name": [f"web.{slot}" for slot in range(100)]})).match("name", "web.99.x")
-    assert filters.parse(json.dumps({"name": [r"^[\pL\pN]{1,20}$"]})).match("name", "web")
-    for many in ([f"^{name}" for name in names], 32 * [600 * r"\pL"], 100 * [r"\pL{1000}"], 100 * [r"\pL{50}"]):
+    assert filters.parse(json.dumps({"name": [r"^[\pL\pN]+$"]})).match("name", "web")
+    slow = [[90 * "a{0,1000}"], [49 * "a{0,1000}"], [f"{number}{4 * 'a{0,1000}'}" for number in range(99)]]
+    for many in ([f"^{name}" for name in names], 32 * [600 * r"\pL"], 100 * [r"\pL{1000}"], 100 * [r"\pL{50}"], *slow):
         began = time.thread_time()
         with pytest.raises(Rejected, match="regular expressions"):
             filters.parse(json.dumps({"name": many}))
-        assert time.thread_time() - began < 1
+        assert time.thread_time() - began < 0.5
 
 
 def test_ranges_of_ports_are_not_counted_out() -> None:

@@ -9,9 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
+PROGRAM_BYTES_MAX = 128 << 10
+"""About 10,000 instructions. RE2 holds the interpreter while it compiles, for a time that can grow with the square of
+their number. It also keeps its last 128 programs."""
+
 
 class TooLargeError(ValueError):
-    """A valid expression whose program needs more than RE2's 8 MiB."""
+    """A valid expression whose program needs more than PROGRAM_BYTES_MAX."""
 
 
 class Match(Protocol):
@@ -42,7 +46,7 @@ def compiled(text: str) -> Pattern:
     import re2
 
     options = re2.Options()
-    options.log_errors = False
+    options.log_errors, options.max_mem = False, PROGRAM_BYTES_MAX
     try:
         pattern: Pattern = re2.compile(text, options)
     except re2.error as error:
