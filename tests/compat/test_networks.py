@@ -205,8 +205,10 @@ def test_a_repeated_inspection_follows_the_owner_of_a_shared_network(engine: Eng
 
 
 def test_an_interface_without_an_ipv6_network_has_ipv6_off_whatever_the_default(engine: Engine) -> None:
-    default = "--sysctl=net.ipv6.conf.default.disable_ipv6=0"
-    assert engine.out("run", "--rm", default, "busybox", "cat", "/proc/sys/net/ipv6/conf/eth0/disable_ipv6") == "1"
+    engine.cli("network", "create", "--driver=macvlan", "-o", "parent=docker0", "--subnet=10.77.0.0/24", "direct")
+    for network in ("bridge", "direct"):
+        run = ("run", "--rm", f"--network={network}", "--sysctl=net.ipv6.conf.default.disable_ipv6=0", "busybox")
+        assert engine.out(*run, "cat", "/proc/sys/net/ipv6/conf/eth0/disable_ipv6") == "1"
 
 
 def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:

@@ -316,11 +316,8 @@ class LinuxSandboxes:
             raise _attachment_failed(join, error) from error
         if not self._kernel.options.filters_ipv6:
             _deafen(join)
-        if join.has_ipv6:
-            _switch_ipv6(netns_fd, join.interface, on=True)
-        elif not pristine:
-            with contextlib.suppress(FileNotFoundError):  # no IPv6 in the kernel, or an MTU below 1280
-                _switch_ipv6(netns_fd, join.interface, on=False)
+        if join.has_ipv6 or not pristine:
+            _switch_ipv6(netns_fd, join)
         netlink.transact(inside, configuration(join, index))
         _write_sysctls(netns_fd, join)
 
@@ -421,8 +418,7 @@ class LinuxSandboxes:
 
 
 def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
-    if join.has_ipv6:
-        _switch_ipv6(netns_fd, join.interface, on=True)
+    _switch_ipv6(netns_fd, join)
     netlink.transact(inside, [identity(join, index), *configuration(join, index)])
     _write_sysctls(netns_fd, join)
 
@@ -471,12 +467,16 @@ def _deafen(join: Join) -> None:
         namespaces.write_sysctls({f"net.ipv6.conf.{veth_name(join.endpoint.endpoint_id)}.disable_ipv6": "1"})
 
 
-def _switch_ipv6(netns_fd: int, interface: str, *, on: bool) -> None:
+def _switch_ipv6(netns_fd: int, join: Join) -> None:
+    """Turn IPv6 on or off for an endpoint's interface, whatever default the container has asked for."""
     home = namespaces.open_current()
     try:
         with namespaces.entered(netns_fd, home):
-            name = f"net.ipv6.conf.{interface.replace('.', '/')}.disable_ipv6"
-            namespaces.write_sysctls({name: "0" if on else "1"})
+            name = f"net.ipv6.conf.{join.interface.replace('.', '/')}.disable_ipv6"
+            namespaces.write_sysctls({name: "0" if join.has_ipv6 else "1"})
+    except FileNotFoundError:  # The kernel has no IPv6, or the MTU is below 1280.
+        if join.has_ipv6:
+            raise
     finally:
         os.close(home)
 
