@@ -84,7 +84,7 @@ stack: setup tools
 crash-swarm: setup
 	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
 
-# Every operation, every point, each process that can die: about 3,300 deaths, half an hour on two processors. Updates
+# Every operation, every point, each process that can die: about 5,000 deaths, 50 minutes on two processors. Updates
 # docs/reliability.md.
 crash-matrix: setup tools
 	rm -f .crash-matrix.jsonl

@@ -20,7 +20,7 @@ import trio
 THREADS_MAX = 4
 """For each kind."""
 CLIENT_BYTES_MAX = 32 << 10
-"""What a client may send in one handshake. OpenSSL allows 100 kB of certificates, which servers may still send."""
+"""A client whose handshake is not complete after this is refused. A server may send OpenSSL's 100 kB."""
 READ_BYTES = 4096
 
 _usual_init, _usual_handshake = trio.SSLStream.__init__, trio.SSLStream._do_handshake
