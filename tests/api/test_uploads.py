@@ -12,6 +12,7 @@ import pytest
 from quart import Response
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.api.http import connection
 from engine.api.http.app import EngineApp
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
@@ -89,6 +90,23 @@ async def test_who_waits_to_be_told_to_send_is_told() -> None:
     async with served(route) as engine:
         told = await in_thread(lambda: talk(engine.path))
         assert int(told.rpartition(b"\r\n\r\n")[2]) == zlib.crc32(BODY)
+
+
+async def test_a_small_body_that_follows_its_headers_is_not_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """docker-py writes headers and body separately."""
+    monkeypatch.setattr(connection, "GATHERING_S", 3600)
+
+    def talk(path: str) -> None:
+        body = BODY[:50_000]
+        with contextlib.closing(connected(path)) as sock:
+            for _ in range(5):  # together they are as large as an upload
+                sock.sendall(head(b"Content-Length: %d" % len(body), b"Expect: 100-continue"))
+                assert sock.recv(100).startswith(b"HTTP/1.1 100 ")
+                sock.sendall(body)
+                assert int(sock.recv(65536).rpartition(b"\r\n\r\n")[2]) == zlib.crc32(body)
+
+    async with served(route) as engine:
+        await in_thread(lambda: talk(engine.path))
 
 
 @pytest.mark.parametrize("fields", [(), (b"Expect: 100-continue",)])

@@ -30,6 +30,8 @@ GATHERED_BYTES = 1 << 19
 GATHERING_S = 0.002
 """How much of an upload is collected before it is passed on. Clients write 16 or 32 KiB at a time, and passing each
 part through the protocols takes as long as copying 200 KiB."""
+UPLOAD_BYTES_MIN = 1 << 17
+"""A body counts as an upload from here on. The end of a smaller one must not wait for more."""
 LINGER_S = 0.5
 HANG_UP_POLL_S = 0.05
 
@@ -83,6 +85,7 @@ class Connection:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def _read_data(self) -> None:
+        body_bytes = 0
         with self._read_scope:
             while self._stream.socket.fileno() >= 0:
                 try:
@@ -96,7 +99,8 @@ class Connection:
                 if not data:
                     await self._end_of_input()
                     break
-                if self._protocols.takes_a_body:
+                body_bytes = body_bytes + len(data) if self._protocols.takes_a_body else 0
+                if body_bytes >= UPLOAD_BYTES_MIN:
                     data = await self._gather(data)
                 if not self._lingering:
                     await self._protocols.handle(data)
