@@ -11,6 +11,7 @@ import time
 import unittest.mock
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -18,13 +19,16 @@ from hypothesis import strategies as st
 
 from engine.aggregates.values.log_servers import LogServer
 from engine.drivers.linux.logs.servers import queue, server
+from engine.drivers.linux.runtime.supervisor.logs import secure
 from engine.drivers.linux.runtime.supervisor.logs.journald import send_as_file
 from engine.drivers.linux.runtime.supervisor.logs.outlet import Outlet
 from engine.drivers.linux.runtime.supervisor.logs.spool import Spool
 from engine.drivers.linux.runtime.supervisor.loop import Loop
+from tests.peers.test_handshakes import showing, slow_certificate
 from tests.support.log_servers import certificate
 
 DEADLINE_S = 20
+ONCE: dict[str, Any] = {"wait_s": 1000.0, "wait_max_s": 1000.0}
 
 
 class Listening:
@@ -86,7 +90,7 @@ def test_a_slow_server_fills_the_queue_and_room_is_told(loop: Loop, listening: L
     way = outlet(loop, listening.server, on_room=lambda: room.append(1), limit=100_000)
     entries = [b"%099d\n" % number for number in range(200)]
     given = 0
-    while not (way.full and way._ready):
+    while not (way.full and way._sock):
         if not way.full:
             way.give(entries)
             given += len(entries)
@@ -109,15 +113,15 @@ def test_a_slow_server_fills_the_queue_and_room_is_told(loop: Loop, listening: L
 def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, listening: Listening) -> None:
     way = outlet(loop, listening.server)
     way.give([b"first\n"])
-    turn_until(loop, lambda: way._ready)
+    turn_until(loop, lambda: way._sock)
     with listening.accept() as taken:
         assert taken.recv(100) == b"first\n"
     listening.close()
-    turn_until(loop, lambda: not way._ready)
+    turn_until(loop, lambda: not way._sock)
     way.give([b"second\n"])
     turn_until(loop, lambda: way._failures > 2)
     again = Listening(listening.port)
-    turn_until(loop, lambda: way._ready)
+    turn_until(loop, lambda: way._sock)
     with again.accept() as taken:
         assert taken.recv(100) == b"second\n"
     again.close()
@@ -132,7 +136,7 @@ def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
     assert not way.full
     assert way.lost == 400
     again = Listening(listening.port)
-    turn_until(loop, lambda: way._ready)
+    turn_until(loop, lambda: way._sock)
     with again.accept() as taken:
         assert taken.recv(10) == b"000000400\n"
     again.close()
@@ -262,6 +266,34 @@ def test_a_datagram_that_is_too_big_goes_as_a_file(loop: Loop, tmp_path: Path) -
             assert file.read() == b"B" * 5_000_000
 
 
+def test_a_servers_certificates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, tmp_path: Path) -> None:
+    """The loop copies the output of all containers. Its CPU time is measured, because the machine may be busy."""
+    hostile = showing(tmp_path, 4 * slow_certificate(), ssl.PROTOCOL_TLS_SERVER)
+
+    def serve() -> None:
+        with contextlib.suppress(OSError):
+            hostile.wrap_socket(listening.accept(), server_side=True).close()
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    began_s = time.thread_time()
+    way = outlet(loop, server(LogServer(network="tls", host="127.0.0.1", port=listening.port)), **ONCE)
+    way.give([b"not for you"])
+    turn_until(loop, lambda: way._failures)
+    assert time.thread_time() - began_s < 0.15
+    thread.join()
+
+
+def test_a_silent_server_counts_as_a_failure(loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a container in mode blocking would wait for ever, whatever its driver's patience is."""
+    monkeypatch.setattr(secure, "HANDSHAKE_S", 0.05)
+    to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
+    way = outlet(loop, to, limit=10, patience=1, **ONCE)
+    way.give(20 * [b"entry\n"])
+    assert way.full
+    turn_until(loop, lambda: not way.full)
+
+
 def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, tmp_path: Path) -> None:
     """LOG-04: tcp+tls."""
     cert, context = certificate(tmp_path)
@@ -275,7 +307,7 @@ def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, 
     thread = threading.Thread(target=serve)
     thread.start()
     found = LogServer(network="tls", host="127.0.0.1", port=listening.port)
-    stranger = outlet(loop, server(found), wait_s=1000.0, wait_max_s=1000.0)
+    stranger = outlet(loop, server(found), **ONCE)
     stranger.give([b"not for you"])
     turn_until(loop, lambda: stranger._failures)
     friend = outlet(loop, server(found, tls={"ca": str(cert)}))

@@ -19,7 +19,7 @@ import time
 
 from ..loop import HANGUP, READ, WRITE
 from .dial import Fifo, dial, part
-from .secure import secured
+from .secure import secure
 from .spool import Spool
 
 TYPE_CHECKING = False
@@ -58,7 +58,7 @@ class Outlet:
         self._loop, self._on_room, self._oversize = loop, on_room, oversize
         self._datagrams = False
         self._sock: socket.socket | None = None
-        self._ready = self._dialling = self._told = False
+        self._dialling = self._told = False
         self._queue: collections.deque[bytes] = collections.deque()
         self._going: list[bytes] = []
         self._rest = memoryview(b"")
@@ -88,7 +88,7 @@ class Outlet:
 
     def _drops(self) -> bool:
         patience = self._rules["patience"]
-        return bool(self._rules["lossy"] or (not self._ready and patience and self._failures >= patience))
+        return bool(self._rules["lossy"] or (self._sock is None and patience and self._failures >= patience))
 
     def give(self, entries: list[bytes]) -> None:
         self._queue.extend(entries)
@@ -169,7 +169,7 @@ class Outlet:
         if self._sock is None:
             if self._queue:
                 self._redial()
-        elif self._ready:
+        else:
             self._send(self._sock)
         self._settle()
 
@@ -246,22 +246,29 @@ class Outlet:
             sock.setblocking(False)
         self._datagrams = sock.type == socket.SOCK_DGRAM
         self._dialled_at = time.monotonic()
-        try:
-            self._sock = secured(sock, self._server) if self._server["tls"] else sock
-        except OSError as error:
-            self._failed(str(error))
-            return
-        self._ready = not self._server["tls"]
-        self._loop.watch(self._sock.fileno(), self._on_event, READ)
-        self._on_event(0)
+        if self._server["tls"]:
+            self._dialling = True
+            secure(self._loop, sock, self._server["tls"], self._connected)
+        else:
+            self._connected(sock, "")
+
+    def _connected(self, sock: socket.socket | None, complaint: str) -> None:
+        self._dialling = False
+        if self._ended:
+            if sock is not None:
+                sock.close()
+        elif sock is None:
+            self._failed(complaint)
+        else:
+            self._sock = sock
+            self._loop.watch(sock.fileno(), self._on_event, READ)
+            self._on_event(0)
 
     def _on_event(self, events: int) -> None:
         sock = self._sock
         assert sock is not None
         try:
-            if not self._ready:
-                self._shake_hands(sock)
-            elif events & ~WRITE:
+            if events & ~WRITE:
                 self._hear(sock)
                 if events & HANGUP:
                     raise ConnectionResetError(errno.ECONNRESET, "gone")
@@ -269,22 +276,10 @@ class Outlet:
             if not _is_wait(error):
                 self._broken(error)
                 return
-        if self._ready and self._sock is sock:
-            self._failures = 0
-            self._told = False
-            self._send(sock)
+        self._failures = 0
+        self._told = False
+        self._send(sock)
         self._settle()
-
-    def _shake_hands(self, sock: Any) -> None:
-        try:
-            sock.do_handshake()
-        except OSError as error:
-            if type(error).__name__ == "SSLWantWriteError":
-                self._loop.want(sock.fileno(), READ | WRITE)
-            elif _is_wait(error):
-                self._loop.want(sock.fileno(), READ)
-            raise
-        self._ready = True
 
     def _hear(self, sock: socket.socket) -> None:
         """Read acknowledgements, or the end of the connection. Errors of datagrams were already returned by the calls
@@ -313,9 +308,6 @@ class Outlet:
         self._heard = data[position:][-PIECE_SIZE:]
 
     def _broken(self, error: OSError) -> None:
-        if not self._ready:
-            self._failed(str(error))
-            return
         self._close()
         self._failed_once(error.strerror or str(error))
         self._flush()
@@ -333,13 +325,13 @@ class Outlet:
             self._finished([self._going.pop(0)])
         self._queue.extendleft(reversed([*self._unacked, *self._going]))
         self._unacked.clear()
-        self._going, self._rest, self._heard, self._ready = [], memoryview(b""), b"", False
+        self._going, self._rest, self._heard = [], memoryview(b""), b""
 
     def _part(self) -> None:
         """Close a working connection. Closing it with unread bytes of the server (such as a TLS session ticket) would
         reset it, and data on its way would be lost. So the server closes first, or a time limit passes."""
         sock, self._sock = self._sock, None
-        if sock is not None and self._ready and not self._datagrams and self._server["network"] != "fifo":
+        if sock is not None and not self._datagrams and self._server["network"] != "fifo":
             self._loop.unwatch(sock.fileno())
             part(self._loop, sock)
         elif sock is not None:

@@ -5,12 +5,19 @@ tls: `name` (of the server), `verify`, `ca`, `cert`, `key` (paths, "" for none).
 
 from __future__ import annotations
 
+import _thread
+import os
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
     import ssl
+    from collections.abc import Callable
 
+    from ..loop import Loop
     from ..plans import LogPlan
+
+HANDSHAKE_S = 10.0
 
 
 def context(tls: LogPlan) -> ssl.SSLContext:
@@ -20,6 +27,7 @@ def context(tls: LogPlan) -> ssl.SSLContext:
 
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     made.minimum_version = ssl.TLSVersion.TLSv1_2
+    made.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would run inside a read
     if not tls["verify"]:
         made.check_hostname = False
         made.verify_mode = ssl.CERT_NONE
@@ -32,7 +40,44 @@ def context(tls: LogPlan) -> ssl.SSLContext:
     return made
 
 
-def secured(sock: socket.socket, server: LogPlan) -> socket.socket:
-    """Return the socket with TLS, before its handshake."""
-    tls = server["tls"]
-    return context(tls).wrap_socket(sock, server_hostname=tls["name"], do_handshake_on_connect=False)
+def secure(loop: Loop, sock: socket.socket, tls: LogPlan, done: Callable[[socket.socket | None, str], None]) -> None:
+    """Take a connected socket, and call done(non-blocking socket with TLS, "") or done(None, reason) in the loop,
+    possibly before this function returns.
+
+    A thread shakes hands, because crafted certificates take OpenSSL up to a minute before it checks any trust.
+    """
+    outcome: tuple[socket.socket | None, str] = None, "the handshake could not be tried"
+
+    def work() -> None:
+        nonlocal outcome
+        try:
+            outcome = _shake_hands(sock, tls), ""
+        except (OSError, ValueError) as error:
+            outcome = None, str(error)
+        finally:
+            sock.close()  # does nothing if TLS has taken it over
+            os.eventfd_write(finished, 1)
+
+    def ended(events: int) -> None:
+        loop.unwatch(finished)
+        os.close(finished)
+        done(*outcome)
+
+    finished = -1
+    try:
+        finished = os.eventfd(0)
+        _thread.start_new_thread(work, ())
+    except (OSError, RuntimeError):  # the host has no descriptor or no thread left
+        sock.close()
+        if finished >= 0:
+            os.close(finished)
+        done(*outcome)
+    else:
+        loop.watch(finished, ended)
+
+
+def _shake_hands(sock: socket.socket, tls: LogPlan) -> socket.socket:
+    sock.settimeout(HANDSHAKE_S)
+    secured = context(tls).wrap_socket(sock, server_hostname=tls["name"])
+    secured.setblocking(False)
+    return secured
