@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -213,10 +214,18 @@ class Keeper:
 
 
 async def run_worker(arguments: list[str]) -> Made:
-    """Run the worker in a process of its own, with the lowest priority."""
-    command = [sys.executable, "-m", "engine.eventlog.archive.sealing", *arguments]
+    """Run the worker in a process of its own, with the lowest priority. It dies with the engine, because the next
+    engine's worker writes the same temporary file."""
+    theirs, ours = os.pipe()
+    command = [sys.executable, "-m", "engine.eventlog.archive.sealing", *arguments, f"--lifeline={theirs}"]
     home = Path(__file__).parents[2]
-    done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, cwd=home)
+    try:
+        done = await trio.run_process(
+            command, capture_stdout=True, capture_stderr=True, check=False, cwd=home, pass_fds=(theirs,)
+        )
+    finally:
+        os.close(theirs)
+        os.close(ours)
     if done.returncode:
         raise SegmentError(done.stderr.decode(errors="replace").strip() or f"the worker ended with {done.returncode}")
     made: Made = msgspec.json.decode(done.stdout, type=Made)

@@ -27,6 +27,7 @@ from engine.eventlog.archive.retention import Level, forgettable, without
 from engine.eventlog.archive.segment import Commit, SegmentError, encode, leaf_of
 from engine.eventlog.archive.store import FOLDER, Archive, SegmentEntry
 from engine.eventlog.codec import LogError
+from engine.lifeline import die_with_engine
 
 Deciders = Sequence[Decider[Any]]
 Made = SegmentEntry | list[SegmentEntry] | None
@@ -163,7 +164,10 @@ def main() -> int:
         default=0,
         help="what --thin removes: 1 low-retention events, 2 also removed objects",
     )
+    parser.add_argument("--lifeline", type=int, help="die when the pipe with this descriptor is closed")
     arguments = parser.parse_args()
+    if arguments.lifeline is not None:
+        die_with_engine(arguments.lifeline)
     os.nice(10)
     try:
         made: Made = None

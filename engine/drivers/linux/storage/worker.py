@@ -8,14 +8,13 @@ Started with `python -I -S`, so that there are few imports; a task imports its o
 `serve` stays for further tasks: each packet on its socket is one task as JSON, with its data as a descriptor that
 becomes stdin. It ends when the socket is closed, or after a failed task, which may have left anything behind.
 
-argv[4] is the descriptor of a pipe whose other end only the engine has. The worker dies when that closes.
+argv[4] is the descriptor of its lifeline (engine/lifeline.py).
 """
 
 from __future__ import annotations
 
 import _socket  # not socket, which imports selectors and enum: imports take half of the time of a small task
 import errno
-import fcntl
 import importlib
 import json
 import os
@@ -23,8 +22,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from engine.lifeline import die_with_engine
+
 Task = Callable[[dict[str, Any]], Any]
-_SIGKILL = 9
 
 _TASKS = {
     "unpack": "unpacking.unpack_layer",
@@ -76,21 +76,8 @@ def report(**fields: Any) -> None:
     os.write(2, json.dumps(fields).encode() + b"\n")
 
 
-def _die_with_engine(lifeline: int) -> None:
-    """Let the kernel send SIGKILL when the pipe closes. Otherwise a worker would still write while the next engine
-    recovers. PR_SET_PDEATHSIG would fire as soon as the thread ends that has started the worker."""
-    fcntl.fcntl(lifeline, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(lifeline, fcntl.F_SETSIG, _SIGKILL)
-    fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
-    try:
-        os.read(lifeline, 1)
-    except BlockingIOError:
-        return
-    sys.exit(1)  # it was closed before
-
-
 def main() -> None:
-    _die_with_engine(int(sys.argv[4]))
+    die_with_engine(int(sys.argv[4]))
     name, fields = sys.argv[2], json.loads(sys.argv[3])
     os.umask(0)
     sys.setrecursionlimit(_DEPTH_MAX)

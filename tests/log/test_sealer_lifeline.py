@@ -1,0 +1,47 @@
+"""The sealer does not outlive its engine: it could overwrite the segment that the next engine's sealer writes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import sqlite3
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tests.architecture.imports import ROOT
+
+ENGINE = """
+import sys, trio
+from engine.eventlog.archive.keeper import run_worker
+trio.run(run_worker, sys.argv[1:])
+"""
+
+
+def child_with(parent: int, file: Path) -> int:
+    """Wait until a child of the process has opened the file, and return its pid."""
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        with contextlib.suppress(OSError):
+            for children in Path(f"/proc/{parent}/task").glob("*/children"):
+                for child in children.read_text().split():
+                    if any(fd.resolve() == file for fd in Path(f"/proc/{child}/fd").iterdir()):
+                        return int(child)
+        time.sleep(0.01)
+    raise AssertionError("the sealer has not opened the log")
+
+
+def test_the_sealer_dies_with_its_engine(tmp_path: Path) -> None:
+    """The log is locked, so the sealer would wait five seconds for it."""
+    log = tmp_path.resolve() / "events.db"
+    with contextlib.closing(sqlite3.connect(log, isolation_level=None)) as locked:
+        locked.execute("BEGIN EXCLUSIVE")
+        with subprocess.Popen([sys.executable, "-c", ENGINE, log, "--events=1"], cwd=ROOT) as engine:
+            try:
+                sealer = os.pidfd_open(child_with(engine.pid, log))
+            finally:
+                engine.kill()
+        assert select.select([sealer], [], [], 3)[0]
+        os.close(sealer)
