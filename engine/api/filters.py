@@ -17,8 +17,6 @@ from engine.aggregates.values import patterns
 
 VALUES_MAX = 1024
 """Of one request. Each value is compared with each object, on the event loop."""
-PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 10_000
-"""For all names of a request that are not plain words: number, characters, and the size of their programs."""
 _PLAIN = re.compile(r"[\w/-]*")
 _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
 _FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
@@ -98,20 +96,11 @@ def parse(text: str) -> Filters:
 def _matcher(values: tuple[str, ...]) -> Callable[[str], bool]:
     """Return whether any of the values matches a part of a text. Raises Rejected(INVALID) beyond the limits."""
     words = [value for value in values if _PLAIN.fullmatch(value)]
-    texts = [value for value in values if not _PLAIN.fullmatch(value)]
-    too_much = Rejected(Reason.INVALID, "invalid filter 'name': too many or too large regular expressions")
-    if len(texts) > PATTERNS_MAX or sum(map(len, texts)) > PATTERNS_LENGTH_MAX:
-        raise too_much
-    compiled: list[patterns.Pattern] = []
-    for text in texts:
-        try:
-            compiled.append(patterns.compiled(text))
-        except patterns.TooLargeError as error:
-            raise too_much from error
-        except ValueError:
-            continue  # an invalid expression matches nothing, as in moby
-        if sum(each.programsize for each in compiled) > INSTRUCTIONS_MAX:
-            raise too_much
+    try:
+        # An invalid expression matches nothing, as in moby.
+        compiled = patterns.valid_ones([value for value in values if not _PLAIN.fullmatch(value)])
+    except patterns.TooLargeError as error:
+        raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
     return lambda text: any(map(text.__contains__, words)) or any(pattern.search(text) for pattern in compiled)
 
 

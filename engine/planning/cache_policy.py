@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import patterns
 from engine.aggregates.values.go_values import duration_ns
 from engine.config.builder import BuilderConfig, CacheRule
 from engine.drivers.ports.build_trees import Disk
@@ -23,6 +24,8 @@ EASY_BYTES_MIN = 512_000_000
 EASY_SHARE = 0.138
 """The share of the reserved size that entries which are easy to recreate may use."""
 LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
+FILTERS_LENGTH_MAX = 8192
+"""Of one request. Each term is compared with each entry, on the event loop."""
 _TERM = re.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
 
 
@@ -107,7 +110,7 @@ def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ..
 
 def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> tuple[Record, ...]:
     """The entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
-    matching = [matcher(text) for text in prune.filters if text]
+    matches = matcher(prune.filters)
     total = sum(record.size for record in records)
     kept = _kept_bytes(total, prune, disk)
     candidates = [
@@ -116,7 +119,7 @@ def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> 
         if not record.in_use
         and (prune.all or not record.shared)
         and now_ns - record.used_at >= prune.unused_ns
-        and (not matching or any(fits(record, terms) for terms in matching))
+        and matches(record)
     ]
     gone: list[Record] = []
     # Of entries with the same age, the newest is removed first: older ones may be its parents.
@@ -142,8 +145,29 @@ def _kept_bytes(total: int, prune: Prune, disk: Disk) -> int | None:
 Terms = tuple[tuple[str, str, str], ...]
 
 
-def matcher(text: str) -> Terms:
-    """Parse a filter such as `type==regular,id~=ab`; an entry must match all its terms. Raises Rejected(INVALID)."""
+def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
+    """Parse filters such as `type==regular,id~=ab`. An entry must match all terms of one filter, if there is any.
+    Raises Rejected(INVALID), also beyond the limits."""
+    if sum(map(len, filters)) > FILTERS_LENGTH_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter: more than {FILTERS_LENGTH_MAX} characters")
+    parsed = [_terms(text) for text in filters if text]
+    texts = [wanted for terms in parsed for _, operator, wanted in terms if operator == "~="]
+    try:
+        patterns.valid_ones(texts)
+        compiled = {text: patterns.compiled(text) for text in texts}
+    except ValueError as error:
+        raise Rejected(Reason.INVALID, str(error)) from error
+
+    def fits(record: Record, field: str, operator: str, wanted: str) -> bool:
+        value = _FIELDS[field](record)
+        if operator == "~=":
+            return compiled[wanted].search(value) is not None
+        return (value == wanted) is (operator == "==") if operator else bool(value)
+
+    return lambda record: not parsed or any(all(fits(record, *term) for term in terms) for terms in parsed)
+
+
+def _terms(text: str) -> Terms:
     terms, position = [], 0
     while position < len(text):
         found = _TERM.match(text, position)
@@ -166,24 +190,6 @@ _FIELDS: dict[str, Callable[[Record], str]] = {
     "mutable": lambda record: "true" if record.kind == CACHE_MOUNT else "",
     "immutable": lambda record: "" if record.kind == CACHE_MOUNT else "true",
 }
-
-
-def fits(record: Record, terms: Terms) -> bool:
-    """Whether the entry matches all terms of a filter."""
-    return all(_term_fits(_FIELDS[field](record), operator, wanted) for field, operator, wanted in terms)
-
-
-def _term_fits(value: str, operator: str, wanted: str) -> bool:
-    if not operator:
-        return bool(value)
-    if operator == "~=":
-        from engine.aggregates.values.patterns import compiled
-
-        try:
-            return compiled(wanted).search(value) is not None
-        except ValueError as error:
-            raise Rejected(Reason.INVALID, str(error)) from error
-    return (value == wanted) is (operator == "==")
 
 
 def without(records: Iterable[Record], gone: Sequence[Record]) -> Iterator[Record]:

@@ -38,6 +38,16 @@ def test_age_and_filters_narrow_it() -> None:
             ids(Prune(filters=(wrong,)))
 
 
+@pytest.mark.parametrize(
+    "filters",
+    [200 * ("id~=a+",), (",".join(60 * [r"id~=\pL{5}"]),), (5000 * "inuse,",)],
+    ids=["many", "large programs", "long"],
+)
+def test_filters_that_would_hold_up_the_engine_are_refused(filters: tuple[str, ...]) -> None:
+    with pytest.raises(Rejected, match=r"too many or too large|more than 8192"):
+        ids(Prune(filters=filters))
+
+
 def test_room_is_made_by_what_was_used_longest_ago() -> None:
     assert ids(Prune(max_used=141)) == ["old"]
     assert ids(Prune(max_used=1, reserved=100)) == ["old", "mount"]

@@ -6,16 +6,18 @@ is imported at the first use, because most engines never need it (10 ms, 3 MB).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 PROGRAM_BYTES_MAX = 128 << 10
 """About 10,000 instructions. RE2 holds the interpreter while it compiles, for a time that can grow with the square of
 their number. It also keeps its last 128 programs."""
+PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 10_000
+"""For all expressions of one request: their number, their characters, and the size of their programs."""
 
 
 class TooLargeError(ValueError):
-    """A valid expression whose program needs more than PROGRAM_BYTES_MAX."""
+    """Valid expressions that exceed a limit."""
 
 
 class Match(Protocol):
@@ -54,3 +56,21 @@ def compiled(text: str) -> Pattern:
         kind = TooLargeError if words.startswith("pattern too large") else ValueError
         raise kind(f"error parsing regexp: {words}") from error
     return pattern
+
+
+def valid_ones(texts: Sequence[str]) -> list[Pattern]:
+    """Compile the expressions of one request, and leave out invalid ones. Raises TooLargeError."""
+    too_much = TooLargeError("too many or too large regular expressions")
+    if len(texts) > PATTERNS_MAX or sum(map(len, texts)) > PATTERNS_LENGTH_MAX:
+        raise too_much
+    found: list[Pattern] = []
+    for text in texts:
+        try:
+            found.append(compiled(text))
+        except TooLargeError as error:
+            raise too_much from error
+        except ValueError:
+            continue
+        if sum(each.programsize for each in found) > INSTRUCTIONS_MAX:
+            raise too_much
+    return found

@@ -24,7 +24,7 @@ from engine.errors import PortError
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone, Serve
 from engine.http2.grpc import Call, Status
-from engine.planning.cache_policy import CACHE_MOUNT, Prune, Record, fits, matcher
+from engine.planning.cache_policy import CACHE_MOUNT, Prune, Record, matcher
 from engine.reactors.build.bridge import METHODS, SERVICE, Bridge, pong, status_of
 from engine.reactors.build.history import Details
 from engine.reactors.build.jobs import Job
@@ -192,9 +192,7 @@ class Control:
 
     async def _disk_usage(self, call: Call) -> bytes:
         asked = await read_request(call, m.UsageRequest)
-        terms = [matcher(text) for text in asked.filter if text]
-        records = await self._builds.cache.records()
-        found = [record for record in records if not terms or any(fits(record, each) for each in terms)]
+        found = filter(matcher(asked.filter), await self._builds.cache.records())
         return encode(m.UsageResponse(record=tuple(map(_usage, found))))
 
     async def _prune(self, cause: Cause, call: Call) -> None:
