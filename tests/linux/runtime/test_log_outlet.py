@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import ssl
+import struct
 import threading
 import time
 import unittest.mock
@@ -284,14 +285,41 @@ def test_a_servers_certificates_do_not_hold_up_the_loop(loop: Loop, listening: L
     thread.join()
 
 
-def test_a_silent_server_counts_as_a_failure(loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch) -> None:
+def stay_silent(taken: socket.socket) -> None:
+    taken.makefile("rb").read()
+
+
+def leave_at_once(taken: socket.socket) -> None:
+    """After this end, Python's `wrap_socket` takes the socket for one that was never connected."""
+    taken.shutdown(socket.SHUT_WR)
+    taken.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def ask_for_hellos(taken: socket.socket) -> None:
+    deadline = time.monotonic() + 2 * DEADLINE_S
+    while time.monotonic() < deadline:
+        taken.sendall(10_000 * bytes.fromhex("160303000400000000"))
+
+
+@pytest.mark.parametrize("behave", [stay_silent, leave_at_once, ask_for_hellos])
+def test_a_handshake_that_does_not_end_is_a_failure(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch, behave: Callable[[socket.socket], None]
+) -> None:
     """Otherwise a container in mode blocking would wait for ever, whatever its driver's patience is."""
-    monkeypatch.setattr(secure, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(secure, "HANDSHAKE_S", 0.5)
+
+    def serve() -> None:
+        with contextlib.suppress(OSError), listening.accept() as taken:
+            behave(taken)
+
+    thread = threading.Thread(target=serve)
+    thread.start()
     to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
     way = outlet(loop, to, limit=10, patience=1, **ONCE)
     way.give(20 * [b"entry\n"])
     assert way.full
     turn_until(loop, lambda: not way.full)
+    thread.join()
 
 
 def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, tmp_path: Path) -> None:

@@ -1,8 +1,9 @@
 """A connection to a log server, with a bounded queue.
 
-Nothing here waits; data that the server does not take at once is queued. If the queue exceeds its limit in mode
-blocking, `full` makes the copier stop reading the container's output. The oldest entries are dropped in mode
-non-blocking, and in mode blocking after as many failed attempts as moby's driver makes before it drops messages.
+Nothing here waits: dial.py connects in a process, and secure.py shakes hands in a thread. Data that the server does not
+take at once is queued. If the queue exceeds its limit in mode blocking, `full` makes the copier stop reading the
+container's output. The oldest entries are dropped in mode non-blocking, and in mode blocking after as many failed
+attempts as moby's driver makes before it drops messages.
 
 A broken connection is replaced when there is something to send, with growing delays after failures. Entries that were
 sent incompletely or not acknowledged are sent again.
@@ -58,7 +59,7 @@ class Outlet:
         self._loop, self._on_room, self._oversize = loop, on_room, oversize
         self._datagrams = False
         self._sock: socket.socket | None = None
-        self._dialling = self._told = False
+        self._connecting = self._told = False
         self._queue: collections.deque[bytes] = collections.deque()
         self._going: list[bytes] = []
         self._rest = memoryview(b"")
@@ -247,17 +248,18 @@ class Outlet:
         self._datagrams = sock.type == socket.SOCK_DGRAM
         self._dialled_at = time.monotonic()
         if self._server["tls"]:
-            self._dialling = True
+            self._connecting = True
             secure(self._loop, sock, self._server["tls"], self._connected)
         else:
             self._connected(sock, "")
 
     def _connected(self, sock: socket.socket | None, complaint: str) -> None:
-        self._dialling = False
+        self._connecting = False
         if self._ended:
             if sock is not None:
                 sock.close()
         elif sock is None:
+            self._dialled_at = time.monotonic()  # or a slow handshake would be followed by the next at once
             self._failed(complaint)
         else:
             self._sock = sock
@@ -340,9 +342,9 @@ class Outlet:
         self._close()
 
     def _redial(self) -> None:
-        if self._dialling:
+        if self._connecting:
             return
-        self._dialling = True
+        self._connecting = True
         rules = self._rules
         wait_s = min(rules["wait_s"] * rules["wait_factor"] ** min(self._failures, 64), rules["wait_max_s"])
         left_s = self._dialled_at + wait_s - time.monotonic()
@@ -356,7 +358,7 @@ class Outlet:
         dial(self._loop, self._server, self._dialled)
 
     def _dialled(self, fd: int, complaint: str) -> None:
-        self._dialling = False
+        self._connecting = False
         if self._ended:
             if fd >= 0:
                 os.close(fd)

@@ -6,18 +6,24 @@ tls: `name` (of the server), `verify`, `ca`, `cert`, `key` (paths, "" for none).
 from __future__ import annotations
 
 import _thread
-import os
+import select
+import socket
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import socket
     import ssl
     from collections.abc import Callable
 
     from ..loop import Loop
     from ..plans import LogPlan
 
+    Done = Callable[[socket.socket | None, str], None]
+    """Called in the loop with a non-blocking socket with TLS and "", or with None and the reason."""
+
 HANDSHAKE_S = 10.0
+_turns: dict[str, _thread.LockType] = {}
+"""By a server's name. Its handshakes take turns, so that it can keep only one processor busy."""
 
 
 def context(tls: LogPlan) -> ssl.SSLContext:
@@ -40,44 +46,79 @@ def context(tls: LogPlan) -> ssl.SSLContext:
     return made
 
 
-def secure(loop: Loop, sock: socket.socket, tls: LogPlan, done: Callable[[socket.socket | None, str], None]) -> None:
-    """Take a connected socket, and call done(non-blocking socket with TLS, "") or done(None, reason) in the loop,
-    possibly before this function returns.
-
-    A thread shakes hands, because crafted certificates take OpenSSL up to a minute before it checks any trust.
-    """
-    outcome: tuple[socket.socket | None, str] = None, "the handshake could not be tried"
-
-    def work() -> None:
-        nonlocal outcome
-        try:
-            outcome = _shake_hands(sock, tls), ""
-        except (OSError, ValueError) as error:
-            outcome = None, str(error)
-        finally:
-            sock.close()  # does nothing if TLS has taken it over
-            os.eventfd_write(finished, 1)
-
-    def ended(events: int) -> None:
-        loop.unwatch(finished)
-        os.close(finished)
-        done(*outcome)
-
-    finished = -1
+def secure(loop: Loop, sock: socket.socket, tls: LogPlan, done: Done) -> None:
+    """Take a connected, non-blocking socket, and shake hands. `done` may be called before this function returns."""
     try:
-        finished = os.eventfd(0)
-        _thread.start_new_thread(work, ())
-    except (OSError, RuntimeError):  # the host has no descriptor or no thread left
+        _Handshake(loop, sock, tls, done).begin()
+    except (OSError, RuntimeError) as error:  # the host has no descriptor or no thread left
         sock.close()
-        if finished >= 0:
-            os.close(finished)
-        done(*outcome)
-    else:
-        loop.watch(finished, ended)
+        done(None, str(error))
 
 
-def _shake_hands(sock: socket.socket, tls: LogPlan) -> socket.socket:
-    sock.settimeout(HANDSHAKE_S)
-    secured = context(tls).wrap_socket(sock, server_hostname=tls["name"])
-    secured.setblocking(False)
-    return secured
+class _Handshake:
+    """Runs in a thread, because crafted certificates take OpenSSL up to a minute before it checks any trust."""
+
+    def __init__(self, loop: Loop, sock: socket.socket, tls: LogPlan, done: Done) -> None:
+        self._loop, self._sock, self._tls, self._done = loop, sock, tls, done
+        self._turn = _turns.setdefault(tls["name"], _thread.allocate_lock())
+        self._deadline = time.monotonic() + HANDSHAKE_S
+        self._outcome: tuple[socket.socket | None, str] = None, "the handshake has failed"
+
+    def begin(self) -> None:
+        """Raises OSError, RuntimeError. The sockets are then closed with this object."""
+        self._twin = self._sock.dup()  # TLS takes the original over
+        self._ours, self._theirs = socket.socketpair()  # the thread closes its end when it has finished
+        _thread.start_new_thread(self._work, ())
+        self._loop.watch(self._ours.fileno(), self._end)
+        self._loop.after(HANDSHAKE_S, self, self._cut)
+
+    def _cut(self) -> None:
+        """OpenSSL does not return while a server sends messages that it ignores."""
+        try:
+            self._twin.shutdown(socket.SHUT_RDWR)
+        except OSError:
+            return
+
+    def _end(self, events: int) -> None:
+        self._loop.forget(self)
+        self._loop.unwatch(self._ours.fileno())
+        self._ours.close()
+        self._twin.close()
+        self._done(*self._outcome)
+
+    # ---- in the thread
+
+    def _work(self) -> None:
+        sock = self._sock
+        try:
+            sock = context(self._tls).wrap_socket(
+                sock, server_hostname=self._tls["name"], do_handshake_on_connect=False
+            )
+            waiting = select.poll()
+            while events := self._step(sock):
+                waiting.register(sock, events)
+                waiting.poll()
+            self._outcome = sock, ""
+        except (OSError, ValueError) as error:
+            self._outcome = None, str(error) if time.monotonic() < self._deadline else "the handshake timed out"
+        finally:
+            if self._outcome[0] is None:
+                sock.close()
+            self._theirs.close()
+
+    def _step(self, sock: ssl.SSLSocket) -> int:
+        """Return the events to wait for; 0 if the handshake is complete. Raises OSError."""
+        import ssl
+
+        left_s = self._deadline - time.monotonic()
+        if left_s <= 0 or not self._turn.acquire(timeout=left_s):
+            raise TimeoutError
+        try:
+            sock.do_handshake()
+        except ssl.SSLWantReadError:
+            return select.POLLIN
+        except ssl.SSLWantWriteError:
+            return select.POLLOUT
+        finally:
+            self._turn.release()
+        return 0
