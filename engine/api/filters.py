@@ -96,9 +96,9 @@ def parse(text: str) -> Filters:
 def _matcher(values: tuple[str, ...]) -> Callable[[str], bool]:
     """Return whether any of the values matches a part of a text. Raises Rejected(INVALID) beyond the limits."""
     words = [value for value in values if _PLAIN.fullmatch(value)]
+    texts = [value for value in values if not _PLAIN.fullmatch(value)]
     try:
-        # An invalid expression matches nothing, as in moby.
-        compiled = patterns.valid_ones([value for value in values if not _PLAIN.fullmatch(value)])
+        compiled = patterns.all_compiled(texts, skip_invalid=True).values()  # those match nothing, as in moby
     except patterns.TooLargeError as error:
         raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
     return lambda text: any(map(text.__contains__, words)) or any(pattern.search(text) for pattern in compiled)

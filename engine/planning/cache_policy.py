@@ -24,8 +24,8 @@ EASY_BYTES_MIN = 512_000_000
 EASY_SHARE = 0.138
 """The share of the reserved size that entries which are easy to recreate may use."""
 LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
-FILTERS_LENGTH_MAX = 8192
-"""Of one request. Each term is compared with each entry, on the event loop."""
+FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
+"""Characters and terms of one request. Each term is compared with each entry, on the event loop."""
 _TERM = re.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
 
 
@@ -151,10 +151,11 @@ def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
     if sum(map(len, filters)) > FILTERS_LENGTH_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {FILTERS_LENGTH_MAX} characters")
     parsed = [_terms(text) for text in filters if text]
+    if sum(map(len, parsed)) > TERMS_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter: more than {TERMS_MAX} terms")
     texts = [wanted for terms in parsed for _, operator, wanted in terms if operator == "~="]
     try:
-        patterns.valid_ones(texts)
-        compiled = {text: patterns.compiled(text) for text in texts}
+        compiled = patterns.all_compiled(texts)
     except ValueError as error:
         raise Rejected(Reason.INVALID, str(error)) from error
 

@@ -40,11 +40,11 @@ def test_age_and_filters_narrow_it() -> None:
 
 @pytest.mark.parametrize(
     "filters",
-    [200 * ("id~=a+",), (",".join(60 * [r"id~=\pL{5}"]),), (5000 * "inuse,",)],
+    [200 * ("id~=a+",), tuple(rf"id~=\pL{{5}}{n}" for n in range(60)), (5000 * "inuse,",)],
     ids=["many", "large programs", "long"],
 )
 def test_filters_that_would_hold_up_the_engine_are_refused(filters: tuple[str, ...]) -> None:
-    with pytest.raises(Rejected, match=r"too many or too large|more than 8192"):
+    with pytest.raises(Rejected, match=r"too many or too large|more than (8192|64)"):
         ids(Prune(filters=filters))
 
 

@@ -58,19 +58,20 @@ def compiled(text: str) -> Pattern:
     return pattern
 
 
-def valid_ones(texts: Sequence[str]) -> list[Pattern]:
-    """Compile the expressions of one request, and leave out invalid ones. Raises TooLargeError."""
+def all_compiled(texts: Sequence[str], *, skip_invalid: bool = False) -> dict[str, Pattern]:
+    """Compile the expressions of one request. Raises as `compiled`, and TooLargeError if they are too much together."""
     too_much = TooLargeError("too many or too large regular expressions")
     if len(texts) > PATTERNS_MAX or sum(map(len, texts)) > PATTERNS_LENGTH_MAX:
         raise too_much
-    found: list[Pattern] = []
+    found: dict[str, Pattern] = {}
     for text in texts:
         try:
-            found.append(compiled(text))
+            found[text] = compiled(text)
         except TooLargeError as error:
             raise too_much from error
         except ValueError:
-            continue
-        if sum(each.programsize for each in found) > INSTRUCTIONS_MAX:
+            if not skip_invalid:
+                raise
+        if sum(each.programsize for each in found.values()) > INSTRUCTIONS_MAX:
             raise too_much
     return found
