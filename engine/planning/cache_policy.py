@@ -26,7 +26,8 @@ EASY_SHARE = 0.138
 LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
 FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
 """Characters and terms of one request. Each term is compared with each entry, on the event loop."""
-_TERM = re.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
+_TERM = re.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
+"""Older releases of buildx send `type!=regular` as `type!==regular`."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):

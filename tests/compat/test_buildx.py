@@ -231,6 +231,14 @@ def test_replay_says_why_a_step_was_done_again(engine: Engine, tmp_path: Path) -
     assert why() == {"[3/3] RUN ls": "the instruction is new; at its place was `RUN cat /src/* > /all`"}
 
 
+def test_a_prune_keeps_what_its_filter_excludes(engine: Engine, tmp_path: Path) -> None:
+    write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f /f\nRUN echo precious > /g\n", "f": "text"})
+    build(engine, tmp_path)
+    assert "precious" not in engine.out("buildx", "du", "--verbose", "--filter", "type!=regular")
+    engine.cli("buildx", "prune", "-af", "--filter", "type!=regular")
+    assert "precious" in engine.out("buildx", "du", "--verbose", "--filter", "description~=prec+ious")
+
+
 def test_an_image_is_the_cache_of_builds_elsewhere(engine: Engine, tmp_path: Path) -> None:
     """BLD-12: an image with an inline cache is copied as an archive to an engine that has not built anything."""
     dockerfile = "FROM busybox\nCOPY f /f\nRUN head -c 9 /dev/urandom > /g\nRUN md5sum /g\n"
