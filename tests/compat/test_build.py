@@ -328,6 +328,9 @@ def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> No
     assert done.returncode == 0, done.stderr
     assert "COPY f /f" in done.stderr and "exporting to image" in done.stderr
     assert engine.out("run", "--rm", "older", "cat", "/f", "/g") == "text12345"
+    quiet = build_by("-q", "--iidfile", str(tmp_path / "id"), "--secret", f"id=s,src={tmp_path / 's'}")
+    assert quiet.stdout.split() == (tmp_path / "id").read_text().split() != [], quiet.stderr
+    assert engine.out("run", "--rm", quiet.stdout.strip(), "cat", "/f") == "text"
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
     failed = build_by()
     assert failed.returncode and "exit code: 3" in failed.stderr and "seen" in failed.stderr

@@ -64,6 +64,8 @@ class SessionBuilds:
             response = await _reported(builds, build, job, emit)
         if DIGEST in response:
             await emit({"id": "moby.image.id", "aux": {"ID": response[DIGEST]}})
+            if wish.quiet:  # the client prints this, and writes it to --iidfile
+                await emit({"stream": f"{response[DIGEST]}\n"})
 
     async def _offer(self, build_id: str, body: AsyncIterator[bytes]) -> None:
         upload = self._uploads[build_id] = (body, trio.Event())
