@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.support.engine import Engine
+from tests.support.engine import ROOT, Engine
 from tests.support.log_servers import certificate, log_server, socket_in
 from tests.support.registry import tool
 
@@ -165,7 +165,10 @@ def test_syslog_over_tls_checks_the_server(engine: Engine) -> None:
         words = refusal(engine, "--log-driver", "syslog", "--log-opt", address)
         assert "failed to initialize logging driver: tls: failed to verify certificate: x509:" in words
         options = {"syslog-address": address.partition("=")[2], "syslog-format": "rfc5424"}
-        run(engine, "syslog", {**options, "syslog-tls-ca-cert": str(cert)}, "seq", "1", "500")
+        words = refusal(engine, "--log-driver", "syslog", "--log-opt", address, "--log-opt", "syslog-tls-ca-cert=/nope")
+        assert "could not load the TLS files (/nope): No such file or directory" in words
+        relative = f"engine/../{os.path.relpath(cert, ROOT)}"  # only from the engine's working directory
+        run(engine, "syslog", {**options, "syslog-tls-ca-cert": relative}, "seq", "1", "500")
         server.until(lambda server: b" - 500\n" in server.data)
     data, texts = server.data, []
     while data:

@@ -118,7 +118,11 @@ async def _remote(server: dict[str, Any]) -> trio.socket.SocketType:
 
 async def _try_handshake(server: dict[str, Any]) -> None:
     """Test the TLS handshake on a separate connection, because a TLS session cannot be passed to another process."""
-    prepared = context(server["tls"])
+    try:
+        prepared = context(server["tls"])
+    except OSError as error:
+        files = ", ".join(filter(None, map(server["tls"].get, ("ca", "cert", "key"))))
+        raise NoLogServer(f"could not load the TLS files ({files}): {error.strerror}") from error
     sock = await _remote(server)
     stream = trio.SSLStream(trio.SocketStream(sock), prepared, server_hostname=server["tls"]["name"])
     async with stream:

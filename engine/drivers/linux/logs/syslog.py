@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from engine.aggregates.container import log_options
@@ -20,11 +21,11 @@ LOCAL_PATHS = tuple(
 def plan(log: LogSpec) -> dict[str, Any]:
     options = log.subject.config
     found = syslog_server(options.get("syslog-address", ""))
+    files = {"ca": "syslog-tls-ca-cert", "cert": "syslog-tls-cert", "key": "syslog-tls-key"}
     security = {
-        "verify": "syslog-tls-skip-verify" not in options,
-        "ca": options.get("syslog-tls-ca-cert", ""),
-        "cert": options.get("syslog-tls-cert", ""),
-        "key": options.get("syslog-tls-key", ""),
+        "verify": "syslog-tls-skip-verify" not in options,  # whatever its value is, as in moby
+        # The copier has another working directory.
+        **{kind: os.path.abspath(options[name]) for kind, name in files.items() if options.get(name)},
     }
     return {
         "driver": "syslog",
