@@ -128,7 +128,8 @@ class ProcessTable:
             refusal = {"message": "the start was withdrawn", "errno": errno.ECANCELED, "exit_code": 128}
             self._reply(process, False, refusal)
         elif note.kind == "declined" and process.second_way is not None:
-            self._log_once(f"a list of steps ended at system call {note.words[:8]!r}, errno {note.number}")
+            step = f"system call {note.words[:8]!r}, errno {note.number}"
+            self._log_once(f"a list of steps ended ({step}), so the interpreter starts such processes, more slowly")
             self._fork_again(process, process.second_way, reaped=reaped)
         else:  # an OOM kill, for example: the limit was too low even for the setup
             self.fail(process, KILLED_IN_SETUP, 128, 0, reaped=reaped)
