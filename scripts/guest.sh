@@ -13,6 +13,7 @@ command -v "$vm" >/dev/null || { echo "skipped: no $vm here (see ENGINE_VM)"; ex
 pack=$(mktemp -d)
 trap 'rm -rf "$pack"' EXIT
 cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
+cp "$(command -v tini-static)" "$pack/docker-init"
 # Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
 env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
 # Without the programs that check the code, and those for other tests.
@@ -27,6 +28,7 @@ for test in "$@"; do
   echo "== $test"
   (cd "$pack" && "$vm" run --timeout "${GUEST_TIMEOUT_S:-3600}" -- sh -ec "
     mkdir -p $project
+    cp docker-init /usr/local/bin
     tar -xf project.tar -C $project
     export PATH=\$PWD:\$PATH ISHMAEL_PATIENCE=5 ISHMAEL_WATCHED=${ISHMAEL_WATCHED:-40}
     cd $project
