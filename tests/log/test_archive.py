@@ -91,6 +91,15 @@ async def test_sealed_history_reads_as_it_did_before(tmp_path: Path) -> None:
     assert result.events == position + made + 1
 
 
+async def test_an_engine_at_rest_keeps_no_sealed_block_in_memory(tmp_path: Path) -> None:
+    async with counters(tmp_path, totals=Totals()).running() as application:
+        await fill(application)
+        await keeper(application, tmp_path).look()
+        assert everything(application) and application.archive._blocks
+        await keeper(application, tmp_path).look()
+        assert not application.archive._blocks
+
+
 async def test_views_are_folded_anew_through_the_archive(tmp_path: Path) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:

@@ -154,6 +154,7 @@ class Keeper:
                 pass
         await self._thin_old()
         await self._thin_to_size()
+        self._log.archive.drop_cache()
 
     async def _restate(self) -> None:
         """Once after a start: write the state snapshots again if an upgrade made them useless, and record the archive

@@ -223,6 +223,11 @@ class Archive:
                     return seal
         return None
 
+    def drop_cache(self) -> None:
+        """Free the decoded blocks, 2 MiB each. Most engines need none for days."""
+        with self._lock:
+            self._blocks.clear()
+
     def _rows(self, file: SegmentFile, place: BlockPlace) -> list[Row]:
         key = (file.path.name, place.first)
         with self._lock:
