@@ -186,8 +186,10 @@ class LogRecorder(SQLiteApplicationRecorder):
     def rows_of(self, stream: str, after_version: int) -> list[Row]:
         """Return all rows of a stream after a version, in order."""
         floor = self.archive.floor
-        rows = self._looked_up(_SELECT_STREAM, stream, after_version, floor)
-        if not floor:
+        # With the row of that version, which shows that the archive has no later one.
+        found = self._looked_up(_SELECT_STREAM, stream, after_version - 1, floor)
+        rows = [row for row in found if row[2] > after_version]
+        if not floor or (found and found[0][2] <= after_version + 1):
             return rows
         with _translated("read the log"):
             return [*self.archive.rows_of(stream, after_version, floor), *rows]

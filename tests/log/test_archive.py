@@ -100,6 +100,18 @@ async def test_an_engine_at_rest_keeps_no_sealed_block_in_memory(tmp_path: Path)
         assert not application.archive._blocks
 
 
+async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(tmp_path: Path) -> None:
+    async with counters(tmp_path, totals=Totals()).running() as application:
+        await fill(application)
+        whole = application.history("counter:c3")
+        await keeper(application, tmp_path).look()
+        sealed = sum(each.position <= application.archive.floor for each in whole)
+        assert 0 < sealed < len(whole)
+        for version in reversed(range(len(whole) + 1)):
+            assert application.history("counter:c3", version) == whole[version:]
+            assert bool(application.archive._blocks) == (version < sealed)
+
+
 async def test_views_are_folded_anew_through_the_archive(tmp_path: Path) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
@@ -369,4 +381,4 @@ async def test_what_was_long_to_load_is_loaded_from_a_snapshot_by_the_next_engin
         assert application.state(COUNTER, "old").total == folds.LONG_EVENTS
     async with counters(tmp_path).running() as application:
         assert application.state(COUNTER, "old").total == folds.LONG_EVENTS
-        assert len(application.archive._blocks) == 1, "more was read than the newest of it"
+        assert not application.archive._blocks, "the archive was read in spite of the snapshot"
