@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.aggregates.values.log_servers import LogServer
+from engine.drivers.linux.logs import connect
 from engine.drivers.linux.logs.servers import queue, server
 from engine.drivers.linux.runtime.supervisor.logs import secure
 from engine.drivers.linux.runtime.supervisor.logs.journald import send_as_file
@@ -283,6 +284,17 @@ def test_a_servers_certificates_do_not_hold_up_the_loop(loop: Loop, listening: L
     turn_until(loop, lambda: way._failures)
     assert time.thread_time() - began_s < 0.15
     thread.join()
+
+
+async def test_a_tls_file_that_never_opens_fails_only_its_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "DEADLINE_S", 0.2)
+    os.mkfifo(fifo := tmp_path / "ca.pem")
+    to = server(LogServer(network="tls", host="127.0.0.1", port=1), tls={"ca": str(fifo)})
+    with pytest.raises(connect.NoLogServer, match="timeout"):
+        await connect.connect_to_log({"driver": "syslog", "server": to})
+    os.close(os.open(fifo, os.O_RDWR))  # ends the thread, if it waits already
 
 
 def stay_silent(taken: socket.socket) -> None:

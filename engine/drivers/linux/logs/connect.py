@@ -119,7 +119,9 @@ async def _remote(server: dict[str, Any]) -> trio.socket.SocketType:
 async def _try_handshake(server: dict[str, Any]) -> None:
     """Test the TLS handshake on a separate connection, because a TLS session cannot be passed to another process."""
     try:
-        prepared = context(server["tls"])
+        # In a thread, because the client names the files, and opening one may never return.
+        own = trio.CapacityLimiter(1)
+        prepared = await trio.to_thread.run_sync(context, server["tls"], abandon_on_cancel=True, limiter=own)
     except OSError as error:
         files = ", ".join(filter(None, map(server["tls"].get, ("ca", "cert", "key"))))
         raise NoLogServer(f"could not load the TLS files ({files}): {error.strerror}") from error
