@@ -138,12 +138,7 @@ docs: setup
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
 	$(BIN)/python -m tests.support.rows
 
-setup: $(SYSTEM) $(SETUP) $(RUNNER).bin $(VENV)/.packed
-
-# For a faster and smaller engine (docs/decisions/0032-a-code-pack.md).
-$(VENV)/.packed: $(SETUP) $(shell find engine -name '*.py')
-	@$(BIN)/python -m engine pack-code
-	@touch $@
+setup: $(SYSTEM) $(SETUP) $(RUNNER).bin
 
 # Optional: without it, the interpreter makes the first steps of containers (docs/design/runtime.md).
 $(RUNNER).bin: $(RUNNER).c
@@ -159,7 +154,7 @@ $(SYSTEM): Makefile
 	@touch $@
 
 # With -qq pip prints only errors. Its warnings are about the machine's settings and do not help a new user.
-# The mode `compat` only adds this folder to the path; the other one imports twenty modules before the code pack can.
+# The mode `compat` only adds this folder to the path; the other one installs an import hook.
 $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 	@echo "Python packages, into $(VENV) (half a minute)"
 	@$(PYTHON) -m venv $(VENV)

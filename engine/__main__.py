@@ -1,25 +1,12 @@
-"""The entry of `ishmaeld`. It imports daemon/command.py late, so that the command comes from the code pack too."""
+"""The entry point of `ishmaeld`."""
 
 from __future__ import annotations
 
-import gc
 import sys
 
-from engine.daemon.code_pack import packed
+from engine.daemon.command import main
 
-
-def main() -> int:
-    """Return the exit status."""
-    gc.disable()  # modules stay in memory, so collecting garbage would waste time
-    with packed():
-        from engine.daemon.late_imports import postponing
-
-        with postponing():
-            from engine.daemon import command
-    gc.freeze()
-    gc.enable()
-    return command.main()
-
+__all__ = ["main"]
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -120,8 +120,6 @@ def _compile(tree: Path, python: str) -> None:
     # pyenv has every version on PATH, but runs only the chosen one.
     environment = os.environ | {"PYENV_VERSION": python}
     if interpreter and not subprocess.call([interpreter, *arguments], env=environment):
-        packages = tree / "usr" / HOME / f"lib/python{python}/site-packages"
-        subprocess.run([interpreter, "-ES", "-m", "engine", "pack-code"], cwd=packages, env=environment, check=True)
         (tree / "usr" / HOME / "compiled").touch()
     else:
         print(f"No python{python} has compiled the package, so each installation will.", file=sys.stderr)
@@ -137,7 +135,6 @@ def install(scratch: Path, prefix: str, destination: str) -> None:
     new.parent.mkdir(parents=True, exist_ok=True)
     shutil.move(tree / HOME, new)
     subprocess.run([sys.executable, "-m", "compileall", "-q", "-d", f"{prefix}/{HOME}", new], check=True)
-    subprocess.run([new / "bin/python", "-I", "-m", "engine", "pack-code"], check=True)
     if upgrade := home.exists():
         if not destination and subprocess.call([new / "bin/python", "-I", "-m", "engine", "dry-run"]):
             shutil.rmtree(new)

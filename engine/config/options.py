@@ -46,7 +46,6 @@ other commands:
   ishmaeld import-docker [ROOT]   copy images, volumes, networks and containers of a stopped Docker
   ishmaeld restore BACKUP         replace the log by a copy from `replay backup`
   ishmaeld teardown               stop all containers and remove their networks; the data stays
-  ishmaeld pack-code              after `pip install`: prepare a faster start
   replay why CONTAINER            why did it end, and who did that?
 
 each has a --help of its own"""

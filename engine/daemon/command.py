@@ -5,20 +5,15 @@ bootstrap.py runs the engine. This module prints the reason if the start fails.
 
 from __future__ import annotations
 
-import argparse
 import gc
 import logging
-import shutil  # noqa: F401 - argparse would import it later, together with bz2 and lzma
 import sys
-import typing
 from collections.abc import Callable, Sequence
 
 from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level
-from engine.daemon.code_pack import packed
-from engine.daemon.late_imports import postponing
 from engine.daemon.pidfile import pidfile
 from engine.daemon.reexec import reexec_if_rootless
 from engine.printable import JsonFormatter, LineFormatter, printable
@@ -39,8 +34,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return erase_keys.main(arguments[1:])
     if arguments and arguments[0] in ("dry-run", "teardown", "import-docker", "restore"):
         return _maintain(arguments[0], list(arguments[1:]))
-    if arguments and arguments[0] == "pack-code":
-        return _pack_code(arguments[1:])
     given = options.parser().parse_args(arguments)
     if given.version:
         print(f"Ishmael version {ENGINE_VERSION}")
@@ -85,23 +78,6 @@ def _maintain(command: str, arguments: list[str]) -> int:
     return 0
 
 
-def _pack_code(arguments: Sequence[str]) -> int:
-    from engine.daemon.code_packer import watch_generators, write_pack
-
-    description = "Write the file from which this installation starts faster and smaller. Needed after `pip install`."
-    argparse.ArgumentParser("ishmaeld pack-code", description=description).parse_args(arguments)
-    texts = watch_generators()
-    with postponing():
-        from engine import bootstrap  # noqa: F401 - with all that a start imports
-
-    try:
-        write_pack(list(sys.modules.values()), texts)
-    except OSError as error:
-        print(f"cannot write the code pack: {error}", file=sys.stderr)
-        return 1
-    return 0
-
-
 def _check_rules(config: DaemonConfig) -> None:
     """A start checks them when it has made its routes. Raises ConfigError."""
     if config.authorization_rules:
@@ -126,11 +102,9 @@ def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     # Imported modules and recovered state stay in memory, so collecting garbage now would waste time. bootstrap enables
     # it again.
     gc.disable()
-    with packed(), postponing():
-        import trio  # imported late: --version and --validate need neither trio nor the engine
+    import trio  # imported late: --version and --validate need neither trio nor the engine
 
-        from engine import bootstrap
+    from engine import bootstrap
 
-    typing.clear_overloads()  # kept only for introspection
     trio.run(bootstrap.run, config, reread)
     return 0
