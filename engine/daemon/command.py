@@ -99,8 +99,7 @@ def configure_logging(config: DaemonConfig) -> None:
 
 def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     """Run the engine until it is stopped. reread: reads the configuration again with the same flags."""
-    # Imported modules and recovered state stay in memory, so collecting garbage now would waste time. bootstrap enables
-    # it again.
+    # Imported modules stay in memory, so collecting garbage now would waste time. bootstrap enables it again.
     gc.disable()
     import trio  # imported late: --version and --validate need neither trio nor the engine
 

@@ -31,6 +31,7 @@ def prepare_process() -> None:
     # With shorter turns of the interpreter, a thread that decodes a log cannot block the event loop for 5 ms at a time.
     sys.setswitchinterval(0.001)
     memory.configure_heap()
+    memory.settle()
     handshakes.cover_ssl_streams()
 
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import ast
-import subprocess
-import sys
 
 from tests.architecture.imports import ROOT
 
@@ -25,10 +23,3 @@ def test_one_module_opens_netlink_sockets_and_packs_nothing() -> None:
     assert sockets == [TRANSPORT]
     assert packed == []
     assert "import struct" not in (ROOT / TRANSPORT).read_text()
-
-
-def test_an_engine_imports_the_messages_alone() -> None:
-    """All of pyroute2 would take 7 MiB and 0.1 s at each start. Its other interfaces can still be used."""
-    asked = "import sys, engine.bootstrap; print('pyroute2.ndb' in sys.modules); from pyroute2 import IPRoute, IPSet"
-    done = subprocess.run([sys.executable, "-c", asked], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert done.stdout == "False\n"

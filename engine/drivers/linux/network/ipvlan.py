@@ -5,9 +5,6 @@ Source: linux/if_link.h; moby daemon/libnetwork/drivers/ipvlan.
 
 from __future__ import annotations
 
-from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
-from pyroute2.netlink.rtnl.ifinfmsg.plugins.ipvlan import ipvlan
-
 from engine.aggregates.values.network_drivers import IPVLAN
 from engine.drivers.linux.network.links import Attributes
 from engine.drivers.linux.network.parent_interfaces import ParentInterfaceDriver
@@ -17,15 +14,6 @@ from engine.errors import Fault, PortError
 MODE, FLAG = "ipvlan_mode", "ipvlan_flag"
 _MODES = {"l2": 0, "l3": 1, "l3s": 2}
 _FLAGS = {"bridge": 0, "private": 1, "vepa": 2}
-
-
-class _IpvlanData(ipvlan):  # type: ignore[misc]  # pyroute2 has no types
-    """pyroute2 defines only the mode."""
-
-    nla_map = (*ipvlan.nla_map, ("IFLA_IPVLAN_FLAGS", "uint16"))
-
-
-ifinfmsg.ifinfo.data_map["ipvlan"] = _IpvlanData
 
 
 class Ipvlan(ParentInterfaceDriver):

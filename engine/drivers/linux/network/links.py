@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, nlmsg, rtnl
+from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, nla, nlmsg, rtnl
 from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
@@ -49,9 +49,27 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     up: bool = False
 
 
-def _message(attributes: Attributes, *, index: int = 0, up: bool = False, flags: int = 0) -> bytes:
+class _IpvlanLink(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
+    """The request for an ipvlan link. pyroute2's `ifinfmsg` cannot encode IFLA_IPVLAN_FLAGS."""
+
+    fields = ifinfmsg.fields
+    nla_map = (
+        (3, "IFLA_IFNAME", "asciiz"),
+        (5, "IFLA_LINK", "uint32"),
+        (18, "IFLA_LINKINFO", "LinkInfo"),
+        (28, "IFLA_NET_NS_FD", "uint32"),
+    )
+
+    class LinkInfo(nla):  # type: ignore[misc]
+        nla_map = ((1, "IFLA_INFO_KIND", "asciiz"), (2, "IFLA_INFO_DATA", "Data"))
+
+        class Data(nla):  # type: ignore[misc]
+            nla_map = ((1, "IFLA_IPVLAN_MODE", "uint16"), (2, "IFLA_IPVLAN_FLAGS", "uint16"))
+
+
+def _message(attributes: Attributes, *, index: int = 0, up: bool = False, flags: int = 0, kind: str = "") -> bytes:
     """Return a change of a link (by index, or by the name among the attributes), or with flags `_NEW` a new one."""
-    message = ifinfmsg()
+    message = _IpvlanLink() if kind == "ipvlan" else ifinfmsg()
     message["index"] = index
     message["attrs"] = attributes
     if up:
@@ -97,7 +115,7 @@ def new_veth(
 
 def new_link(name: str, kind: str, data: Attributes | None = None) -> bytes:
     """Return a new link of a kind that needs no parent, down."""
-    return _message([("IFLA_IFNAME", name), _info(kind, data)], flags=_NEW)
+    return _message([("IFLA_IFNAME", name), _info(kind, data)], flags=_NEW, kind=kind)
 
 
 def new_dummy(name: str) -> bytes:
@@ -114,7 +132,7 @@ def new_vlan(name: str, under: int, number: int) -> bytes:
 def new_sublink(name: str, parent: int, kind: str, data: Attributes, netns_fd: int) -> bytes:
     """Return a link of `kind` (macvlan, ipvlan) on another one (by index), created in a namespace, down."""
     attributes = [("IFLA_IFNAME", name), ("IFLA_LINK", parent), ("IFLA_NET_NS_FD", netns_fd), _info(kind, data)]
-    return _message(attributes, flags=_NEW)
+    return _message(attributes, flags=_NEW, kind=kind)
 
 
 def set_bridge_port(

@@ -16,7 +16,6 @@ import functools
 import os
 import socket
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from pyroute2.netlink import (
     NETLINK_GET_STRICT_CHK,
@@ -28,7 +27,6 @@ from pyroute2.netlink import (
     NLMSG_ERROR,
     SOL_NETLINK,
     nlmsg,
-    nlmsg_base,
 )
 from pyroute2.netlink.marshal import Marshal
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg
@@ -49,32 +47,6 @@ class Refused(OSError):  # noqa: N818 - the kernel's answer, as `Rejected` is a 
 
     def __init__(self, errno: int) -> None:
         super().__init__(errno, os.strerror(errno))
-
-
-class _Chain:
-    """The attribute `chain` of pyroute2's messages: a list of the message and its successors.
-
-    pyroute2 stores the list in every message and attribute. Each is then a reference cycle, which only the garbage
-    collector frees. The engine runs it rarely (bootstrap.py), so reading 1,000 links would occupy 27 MiB for a long
-    time. Here the list of a message without successors is created when it is read.
-    """
-
-    def __init__(self, stored: Any) -> None:
-        self._stored = stored
-
-    def __get__(self, message: nlmsg, _: type[nlmsg]) -> list[nlmsg]:
-        try:
-            chain: list[nlmsg] = self._stored.__get__(message)
-        except AttributeError:
-            return [message]
-        return chain
-
-    def __set__(self, message: nlmsg, chain: list[nlmsg]) -> None:
-        if len(chain) > 1:
-            self._stored.__set__(message, chain)
-
-
-nlmsg_base.chain = _Chain(nlmsg_base.chain)
 
 
 class _Answers(Marshal):  # type: ignore[misc]  # pyroute2 has no types

@@ -13,6 +13,7 @@ from base64 import b64encode
 from collections.abc import Iterable
 
 from pyroute2.netlink import CTRL_CMD_GETFAMILY, GENL_ID_CTRL, NETLINK_GENERIC, ctrlmsg
+from pyroute2.netlink.generic import wireguard
 
 from engine.aggregates.values.data_path import DataPath, DataPeer
 from engine.drivers.linux.network import links, netlink
@@ -58,8 +59,6 @@ class WireGuardLink:
         self._index, self._peers = index, peers
 
     def _configure(self, port: int, gone: Iterable[DataPeer], new: Iterable[DataPeer]) -> None:
-        from pyroute2.netlink.generic import wireguard  # here, because it loads all of pyroute2's sockets
-
         def of_peer(peer: DataPeer, *attributes: tuple[str, object]) -> links.Attributes:
             return [("WGDEVICE_A_PEERS", [{"attrs": [("WGPEER_A_PUBLIC_KEY", b64encode(peer.key)), *attributes]}])]
 
