@@ -18,14 +18,17 @@ from typing import Any
 
 import msgspec
 import trio
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
-from engine.eventlog.aes_gcm import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
 from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 
+KEY_BYTES = 32
+NONCE_BYTES = 12
 CACHED_KEYS_MAX = 4096
 STOCK = 32
 """How many keys of future containers are written together."""
@@ -72,7 +75,7 @@ class Vault:
         while (key := self._key(owner)) is None:
             await self._make_keys(owner)
         nonce = self._entropy.token(NONCE_BYTES)
-        return EncryptedValue(owner=owner, box=nonce + encrypt(key, nonce, value, owner.encode()))
+        return EncryptedValue(owner=owner, box=nonce + AESGCM(key).encrypt(nonce, value, owner.encode()))
 
     async def new_container_id(self) -> ContainerID:
         """Return a random id whose key is on disk already, so that most creations need no write here. The caller erases
@@ -105,8 +108,8 @@ class Vault:
             raise PortError("open a sealed value", f"the key of {sealed.owner} is erased", fault=Fault.NOT_FOUND)
         nonce, text = sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:]
         try:
-            return decrypt(key, nonce, text, sealed.owner.encode())
-        except ValueError as error:
+            return AESGCM(key).decrypt(nonce, text, sealed.owner.encode())
+        except (InvalidTag, ValueError) as error:
             raise PortError("open a sealed value", f"a sealed value of {sealed.owner} is damaged") from error
 
     async def erase(self, *owners: str) -> None:
