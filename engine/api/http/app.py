@@ -14,7 +14,6 @@ import trio
 from hypercorn.typing import ASGIReceiveCallable, ASGISendCallable
 from quart import Response
 from quart.ctx import RequestContext
-from quart.routing import QuartRule
 from quart.typing import ResponseTypes
 from quart.wrappers.base import BaseRequestWebsocket
 from quart_trio import QuartTrio
@@ -24,7 +23,7 @@ from werkzeug.routing import MapAdapter
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.api.http import browsers, errors, versions
-from engine.api.http.peer import Peer, correlation_of
+from engine.api.http.peer import correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
 
@@ -62,16 +61,7 @@ class RequestTasks(TrioASGIHTTPConnection):
         nursery.cancel_scope.cancel()
 
 
-class _Rule(QuartRule):
-    """Werkzeug compiles two functions for `url_for` with each rule, which would take a tenth of the engine's start.
-    Here they are compiled when they are called."""
-
-    def _compile_builder(self, append_unknown: bool = True) -> Callable[..., tuple[str, str]]:
-        return lambda rule, **values: QuartRule._compile_builder(rule, append_unknown)(rule, **values)
-
-
 class EngineApp(QuartTrio):
-    url_rule_class = _Rule  # type: ignore[assignment]  # as Quart itself does
     asgi_http_class = RequestTasks
     request_class = EngineRequest
     past: Callable[[EngineRequest], Awaitable[Response]] | None = None
@@ -93,10 +83,6 @@ class EngineApp(QuartTrio):
         self.before_request(self._admit)
         self.after_request(_with_common_headers)
         self.register_error_handler(Exception, errors.render)
-
-    def is_open_to(self, peer: Peer) -> bool:
-        """Whether a client's requests may be answered without this application, because no check has to see them."""
-        return not self.middleware and not peer.address
 
     async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
         route = cast(Route, partial(super().full_dispatch_request, request_context))
@@ -135,7 +121,6 @@ class EngineApp(QuartTrio):
         if self.refusal and request.method not in ("GET", "HEAD"):
             raise Rejected(Reason.UNAVAILABLE, self.refusal)
         if self.past is not None and request.query_string and "at" in request.args:
-            state.pop("offer_repeat", None)  # `10m` is another moment each time
             return await self.past(request)
         return None
 

@@ -17,6 +17,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from email.utils import formatdate
 from http import HTTPStatus
 from typing import Any, Protocol, cast
 
@@ -38,13 +39,10 @@ from hypercorn.utils import parse_socket_addr
 
 from engine.api.http.app import EngineApp
 from engine.api.http.errors import log_interruption
-from engine.api.http.repeats import REQUEST_BYTES_MAX, Offer, Repeats, http_date
 from engine.errors import Fault, PortError
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _ABSOLUTE = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
-_ANNOUNCING = frozenset({b"content-length", b"transfer-encoding", b"expect", b"upgrade"})
-"""Headers that announce a body or another protocol."""
 INBOX_BYTES_MAX = 1 << 18
 HEAD_BYTES_MAX = 1 << 20
 """As in net/http: one header can have the credentials of many registries."""
@@ -81,7 +79,6 @@ class Server:
 
     def __init__(self, app: EngineApp) -> None:
         self.app, self.config, self.context = ASGIWrapper(app), hypercorn_config(), WorkerContext(None)
-        self.repeats, self.is_open_to = Repeats(), app.is_open_to
 
     @property
     def closing(self) -> bool:
@@ -99,13 +96,13 @@ class HttpProtocols:
 
     def __init__(self, server: Server, client: Client, sock: Any, nursery: trio.Nursery, state: dict[str, Any]) -> None:
         """nursery: runs the requests. state: data about the client, for each request."""
-        self._server, self._client, self._peer = server, client, state["peer"]
+        self._client = client
         self._nursery = nursery
         peer = parse_socket_addr(sock.family, sock.getpeername())
         own = parse_socket_addr(sock.family, sock.getsockname())
         shared = (server.app, server.config, server.context, RequestRunner(nursery), ConnectionState(state))
         end = (False, peer, own, self._take)
-        self._protocol = EngineProtocol(server.repeats, *shared, *end)
+        self._protocol = EngineProtocol(*shared, *end)
 
     @property
     def takes_a_body(self) -> bool:
@@ -113,14 +110,6 @@ class HttpProtocols:
         return self._protocol.connection.their_state is h11.SEND_BODY
 
     async def handle(self, data: bytes) -> None:
-        http1, server = self._protocol, self._server
-        if http1.is_between_requests and not server.closing and server.is_open_to(self._peer):
-            if answer := server.repeats.answer(data):
-                await self._client.rest(idle=False)
-                await self._client.send(answer)
-                await self._client.rest(idle=True)
-                return
-            http1.alone = data if len(data) <= REQUEST_BYTES_MAX else b""
         await self._protocol.handle(RawData(data))
 
     async def client_left(self) -> None:
@@ -266,23 +255,11 @@ class EngineProtocol(H11Protocol):
     _doubtful = False
     """Whether the request gave its length in two ways, so that another program may see its end elsewhere."""
 
-    alone = b""
-    """The data that is being handled, if no other data was waiting before it."""
-    _offered: tuple[bytes, Offer, bool] | None = None
-    """What `Repeats` learns if the current request succeeds."""
-
-    def __init__(self, repeats: Repeats, *arguments: Any) -> None:
+    def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._repeats = repeats
         self._next = _NextRequest()
         self._reading = trio.Lock()
         self.can_read = cast(Any, self._next)
-
-    @property
-    def is_between_requests(self) -> bool:
-        connection = self.connection
-        idle = self.stream is None and connection.their_state is connection.our_state is h11.IDLE
-        return idle and not connection.trailing_data[0]
 
     async def handle(self, event: Event) -> None:
         if not isinstance(event, RawData):
@@ -297,7 +274,6 @@ class EngineProtocol(H11Protocol):
                 await super().handle(event)
                 return
         finally:
-            self.alone = b""
             self._reading.release()
         if len(self.connection.trailing_data[0]) > BEHIND_BYTES_MAX:
             await self._next.free.wait()
@@ -322,15 +298,11 @@ class EngineProtocol(H11Protocol):
             await super().stream_send(event)
 
     async def _send_head(self, event: ResponseEvent) -> None:
-        fields = [*event.headers, (b"date", http_date())]
+        fields = [*event.headers, (b"date", formatdate(usegmt=True).encode())]
         # RFC 9112, 6.3: what follows a doubtful request cannot be trusted
         if self._doubtful or self.context.terminated.is_set():
             fields.append((b"connection", b"close"))
-        response = _response(event.status_code, tuple(fields))
-        head = self._encode(response)
-        if self._offered is not None and event.status_code == 200 and self.connection.their_state is h11.DONE:
-            request, offer, has_body = self._offered
-            self._repeats.learn(request, response.headers.raw_items(), offer, has_body=has_body)
+        head = self._encode(_response(event.status_code, tuple(fields)))
         if any(name.lower() == b"content-length" for name, _ in event.headers):
             self._head = head
         else:
@@ -356,22 +328,11 @@ class EngineProtocol(H11Protocol):
                 http_version=request.http_version.decode(),
                 method=request.method.decode("ascii"),
                 raw_path=origin_form(request.target),
-                state=self._state_of(request),
+                state=self.connection_state,
             )
         )
         self.keep_alive_requests += 1
         await self.context.mark_request()
-
-    def _state_of(self, request: h11.Request) -> ConnectionState:
-        """A request may be repeated if it arrived in one piece, with nothing before or after it."""
-        alone, self.alone, self._offered = self.alone, b"", None
-        if not alone or self.connection.trailing_data[0] or any(name in _ANNOUNCING for name, _ in request.headers):
-            return self.connection_state
-
-        def take(offer: Offer) -> None:
-            self._offered = alone, offer, request.method != b"HEAD"
-
-        return ConnectionState({**self.connection_state, "offer_repeat": take})
 
     async def _check_protocol(self, event: h11.Request) -> None:
         if event.method == b"PRI" and event.target == b"*" and event.http_version == b"2.0":

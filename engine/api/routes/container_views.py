@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from msgspec.json import encode as json_encode
@@ -10,9 +9,8 @@ from quart import Blueprint, Response
 
 from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.api.context import ApiContext
-from engine.api.http.repeats import Rendered, repeatable, repeatable_for
 from engine.api.http.request import current_request
-from engine.api.http.responses import json_body, json_response
+from engine.api.http.responses import JSON, json_response
 from engine.api.http.versions import ApiVersion
 from engine.api.params import Query
 from engine.api.shapes import containers as shapes
@@ -30,19 +28,19 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         query, version = Query.of(request), request.api_version
         if query.flag("size"):
-            return Response(await reads.sized_listing(query, version), content_type="application/json")
+            return Response(await reads.sized_listing(query, version), content_type=JSON)
         if query.filters().values or (query.integer("limit") or 0) > 0:
-            return repeatable(partial(reads.listing, query, version))
-        return repeatable(partial(reads.plain_listing, version, everything=query.flag("all")))
+            return Response(reads.listing(query, version), content_type=JSON)
+        return Response(reads.plain_listing(version, everything=query.flag("all")), content_type=JSON)
 
     @routes.get("/containers/<path:name>/json")
     async def inspect(name: str) -> Response:
         request = current_request()
-        version = request.api_version
+        state = context.views.containers.find(name)
+        inspection = reads.inspect(state, request.api_version)
         if Query.of(request).flag("size"):
-            state = context.views.containers.find(name)
-            return json_response(reads.inspect(state, version) | await reads.sizes(state))
-        return repeatable_for(name, partial(reads.inspection_of, api_version=version))
+            inspection |= await reads.sizes(state)
+        return json_response(inspection)
 
     return routes
 
@@ -82,17 +80,6 @@ class _Reads:
                     break
         self._rows.keep_only(len(views.containers))
         return chosen
-
-    def inspection_of(self, name: str, api_version: ApiVersion) -> Rendered:
-        find = partial(self._context.views.containers.find, name)
-        return Rendered(lambda: self._shown(find()), lambda: json_body(self.inspect(find(), api_version)))
-
-    def _shown(self, state: ContainerState) -> object:
-        """Return everything that `inspect` reads and that can change."""
-        context, views = self._context, self._context.views
-        probes, execs = tuple(context.recent_health(state)), tuple(views.execs.of(state.container_id))
-        others = views.networks.revision, views.containers.network_owner(state), self._links(state)
-        return state, probes, execs, others, context.config
 
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context

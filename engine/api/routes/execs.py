@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,9 +21,8 @@ from engine.api.context import ApiContext
 from engine.api.detach import detach_keys
 from engine.api.http.hijack import HIJACKED, hijack
 from engine.api.http.json_bodies import decode_body
-from engine.api.http.repeats import NotRepeatable, repeatable_for
 from engine.api.http.request import EngineRequest, current_request
-from engine.api.http.responses import empty, json_body, json_response
+from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import frame
 from engine.api.operations.notes import note
 from engine.api.params import Query, cause_of
@@ -85,13 +83,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         state = context.views.execs.find(exec_id)
         if state.exec_id in ending:
             await _ended(context, state)  # a client that has seen the end of the output asks for the exit code next
-        return repeatable_for(exec_id, lambda name: partial(render, name))
-
-    def render(exec_id: str) -> bytes:
-        state = context.views.execs.find(exec_id)
-        if state.exec_id in ending and state.status is not ExecStatus.EXITED:
-            raise NotRepeatable
-        return json_body(inspection(context, state))
+        return json_response(inspection(context, context.views.execs.find(exec_id)))
 
     @routes.post("/exec/<exec_id>/resize")
     async def resize(exec_id: str) -> Response:

@@ -14,9 +14,8 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Rejected
 from engine.api.context import ApiContext
 from engine.api.http import versions
-from engine.api.http.repeats import NotRepeatable, repeatable
 from engine.api.http.request import current_request
-from engine.api.http.responses import json_body, json_response
+from engine.api.http.responses import json_response
 from engine.api.shapes import swarm as swarm_shapes
 from engine.api.shapes import system as shapes
 from engine.drivers.ports.plugins import LOG, NETWORK, VOLUME
@@ -37,24 +36,15 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/_ping")  # clients send HEAD first
     async def ping() -> Response:
-        swarm, config = swarm_header(), context.config
-        builder = {"Builder-Version": "2" if config.features.get("buildkit", True) else "1"}  # BLD-19
-
-        def render() -> bytes:
-            if swarm_header() != swarm or context.config is not config:
-                raise NotRepeatable
-            return b"OK"
-
-        response = repeatable(render, "text/plain; charset=utf-8")
-        response.headers.extend({**fixed, **builder, "Swarm": swarm})
+        builder = "2" if context.config.features.get("buildkit", True) else "1"  # BLD-19
+        response = Response(b"OK", content_type="text/plain; charset=utf-8")
+        response.headers.extend({**fixed, "Builder-Version": builder, "Swarm": swarm_header()})
         return response
 
     @routes.get("/version")
     async def version() -> Response:
-        body = json_body(
-            shapes.version(context.host.facts(), context.config.min_api_version, experimental=experimental)
-        )
-        return repeatable(lambda: body)
+        facts = context.host.facts()
+        return json_response(shapes.version(facts, context.config.min_api_version, experimental=experimental))
 
     @routes.get("/info")
     async def info() -> Response:
