@@ -67,7 +67,7 @@ from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import HostFacts
 from engine.drivers.ports.runtime import Checkpoints
 from engine.drivers.ports.storage import ContainerFolders
-from engine.drivers.registry.lazy import LateRegistry
+from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
 from engine.reactors.host_profile import HostProfile
@@ -291,7 +291,7 @@ def _drivers(
     runtime = LinuxRuntime(
         config.exec_root, config.data_root, confinement, log_drivers=LOG_DRIVERS, read_only=read_only
     )
-    registry = LateRegistry(_registry_policy(config))
+    registry = RegistryClient(_registry_policy(config))
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver)
     networking = _networking(config, id_map, read_only=read_only)
     plugins, engine_id = HostPlugins(config.plugin_dirs), roots.engine_id(config.data_root, SystemEntropy())
