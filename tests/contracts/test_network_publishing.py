@@ -9,6 +9,7 @@ import random
 import socket
 import struct
 import subprocess
+import tracemalloc
 
 import pytest
 import trio
@@ -206,6 +207,44 @@ async def test_connections_that_say_nothing_do_not_close_a_relayed_port_to_other
                 assert await world.ask_udp(HOST, "::1", 5353) == "53 hello"
 
 
+async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: World) -> None:
+    one = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(one.netns_fd, lambda: socket.create_server(("", 80)))
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    payload = os.urandom(8 << 20)
+    with trio.socket.from_stdlib_socket(server) as listener, contextlib.ExitStack() as sockets:
+        clients = [sockets.enter_context(trio.socket.socket(socket.AF_INET6)) for _ in range(5)]
+        sent = dict.fromkeys(clients, 0)
+        tracemalloc.start()
+        sockets.callback(tracemalloc.stop)
+        for client in clients:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+            await client.connect(("::1", 8080))
+            with trio.move_on_after(0.2):
+                while sent[client] < len(payload):
+                    sent[client] += await client.send(memoryview(payload)[sent[client] :])
+        assert max(trace.size for trace in tracemalloc.take_snapshot().traces) < 32768
+        clients[0].shutdown(socket.SHUT_WR)
+        accepted = trio.SocketStream(sockets.enter_context((await listener.accept())[0]))
+        assert b"".join([chunk async for chunk in accepted]) == payload[: sent[clients[0]]]
+
+
+async def test_a_client_with_many_connections_does_not_displace_an_idle_one_of_another(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(userland_proxy, "_connections_max", lambda: 20)
+    async with open_world(NetworkingOptions(firewall=False, pool_size=1)) as world:
+        one = await world.container(await world.network(18), 2, published(8080))
+        await world.serve_tcp(one.netns_fd, 80)
+        with trio.socket.socket() as idle, contextlib.ExitStack() as flood:
+            await idle.connect((HOST_ADDRESS, 8080))
+            for _ in range(60):
+                await flood.enter_context(trio.socket.socket()).connect(("127.0.0.1", 8080))
+            assert await world.ask_tcp(HOST, "127.0.0.1", 8080) == "80 172.18.0.1"
+            await idle.send(b"hello")
+            assert await idle.recv(100) == b"80 172.18.0.1"
+
+
 async def test_what_clients_of_a_relayed_port_do_at_random_ends_their_connection_alone(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -245,8 +284,7 @@ async def test_without_a_firewall_no_rules_are_written_and_published_ports_are_r
         assert os.popen("nft list ruleset").read() == ""
         await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
         await world.networking.networks.remove(spec)
-        with socket.socket() as free:
-            free.bind(("0.0.0.0", 8080))
+        socket.create_server(("0.0.0.0", 8080)).close()
 
 
 async def test_without_relays_the_port_is_reserved_but_only_dnat_leads_to_it(namespace: None) -> None:

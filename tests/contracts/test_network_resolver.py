@@ -337,6 +337,7 @@ def question(*labels: bytes, flags: int = 0x0100, questions: int = 1) -> bytes:
         (question(*[b"x" * 60] * 5), "FORMERR"),
         (question(b"\xff\xfe"), "SERVFAIL"),
         (question(b"web", questions=2), "FORMERR"),
+        pytest.param(question(b"example") + bytes(5000), "FORMERR", id="too long"),
         (question(b"web", flags=0x2800), "NOTIMP"),
     ],
 )
@@ -413,6 +414,32 @@ async def test_connections_that_say_nothing_do_not_keep_others_out(site: Site) -
         assert addresses(await site.ask("web", tcp=True)) == ["172.18.0.5"]
     for each in silent:
         each.close()
+
+
+async def test_a_client_that_never_reads_its_replies_is_no_longer_read(site: Site) -> None:
+    query = dnslib.DNSRecord.question("example.com").pack()
+    queries = (struct.pack(">H", len(query)) + query) * 1000
+    opened = await site.world.inside(site.container.netns_fd, socket.socket)
+    for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
+        opened.setsockopt(socket.SOL_SOCKET, option, 4096)
+    await site.world.networking.resolver.serve(
+        site.container.container_id, site.container.netns_fd, (site.first.network_id,), []
+    )
+    with trio.socket.from_stdlib_socket(opened) as client:
+        await client.connect((RESOLVER, 53))
+        stream = trio.SocketStream(client)
+        with pytest.raises(trio.TooSlowError):
+            for _ in range(20):
+                with trio.fail_after(1):
+                    await stream.send_all(queries)
+        assert addresses(await site.ask("web", tcp=True)) == ["172.18.0.5"]
+
+
+async def test_a_reply_with_thousands_of_addresses_is_filled_up_to_the_limit(site: Site) -> None:
+    records = [NameRecord(name="many", ipv6_address=f"fd18::{number:x}") for number in range(3000)]
+    site.world.networking.resolver.publish(site.first.network_id, records)
+    reply = await site.ask("many", "AAAA", tcp=True)
+    assert (reply.header.tc, len(reply.rr)) == (1, (65535 - 22) // 28)
 
 
 async def test_serving_can_stop_and_lets_the_namespace_go(site: Site) -> None:

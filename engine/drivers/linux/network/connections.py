@@ -1,12 +1,12 @@
-"""Accepts TCP connections of containers and their clients, up to a limit.
+"""Limits the connections and flows that containers and their clients can make a process serve.
 
-Owns: closing the connection that was idle longest when the limit is reached. A client therefore cannot block a port by
-holding connections open.
+Each one takes a place in the name of its client. When no place is free, the client that holds the most loses the one
+that was idle longest. A client therefore cannot lock others out, and cannot end their connections by opening more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 
 import trio
@@ -18,8 +18,9 @@ from engine.sockets.accepting import accept_forever
 class Place:
     """One connection's place. Call `used` for all transferred data."""
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, places: Places, client: Hashable) -> None:
         self.scope = trio.CancelScope()
+        self.client = client
         self._places = places
 
     def used(self) -> None:
@@ -27,50 +28,87 @@ class Place:
 
 
 class Places:
-    """Limits the number of concurrent connections, for any number of ports."""
+    """Limits the number of concurrent connections, for any number of ports. All operations take constant time."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._taken: dict[Place, None] = {}
-        """In the order of their last use, the oldest first."""
+        self._total = 0
+        self._by_client: dict[Hashable, dict[Place, None]] = {}
+        """The places of each client, least recently used first."""
+        self._clients_by_count: dict[int, dict[Hashable, None]] = {}
+        """The clients that hold a given number of places, least recently active first."""
+        self._highest_count = 0
+
+    def held_by(self, client: Hashable) -> int:
+        """Return the number of places that a client holds."""
+        return len(self._by_client.get(client, ()))
 
     @contextmanager
-    def take(self) -> Iterator[Place]:
+    def take(self, client: Hashable) -> Iterator[Place]:
         """Take a place during the block, which is cancelled if another connection needs it."""
-        if len(self._taken) >= self._limit:
+        if self._total >= self._limit:
             self.free_one()
-        place = Place(self)
-        self._taken[place] = None
+        place = Place(self, client)
+        self._by_client.setdefault(client, {})[place] = None
+        self._recount(client, +1)
         try:
             with place.scope:
                 yield place
         finally:
-            self._taken.pop(place, None)
+            self._release(place)
 
     def free_one(self) -> None:
-        if self._taken:
-            silent = next(iter(self._taken))
-            del self._taken[silent]
-            silent.scope.cancel()
+        """Cancel the least recently used place of the client that holds the most."""
+        if self._total:
+            client = next(iter(self._clients_by_count[self._highest_count]))
+            place = next(iter(self._by_client[client]))
+            self._release(place)
+            place.scope.cancel()
 
     def move_to_end(self, place: Place) -> None:
-        if place in self._taken:
-            del self._taken[place]
-            self._taken[place] = None
+        places = self._by_client.get(place.client, {})
+        if place in places:
+            places[place] = places.pop(place)
+            clients = self._clients_by_count[len(places)]
+            clients[place.client] = clients.pop(place.client)
+
+    def _release(self, place: Place) -> None:
+        places = self._by_client.get(place.client, {})
+        if place in places:
+            del places[place]
+            self._recount(place.client, -1)
+
+    def _recount(self, client: Hashable, change: int) -> None:
+        """Update the indexes after a client has gained or lost one place."""
+        self._total += change
+        count = self.held_by(client)
+        if previous := count - change:
+            del self._clients_by_count[previous][client]
+        if count:
+            self._clients_by_count.setdefault(count, {})[client] = None
+        else:
+            del self._by_client[client]
+        if count > self._highest_count or not self._clients_by_count[self._highest_count]:
+            self._highest_count = count
 
 
 async def serve_connections(
     listener: trio.SocketListener,
     serve: Callable[[trio.SocketStream, Place], Awaitable[None]],
     places: Places,
+    client_of: Callable[[trio.SocketStream], Hashable],
     bulkhead: Bulkhead,
 ) -> None:
-    """Serve each connection in its own task, until cancelled. An error ends only its connection."""
+    """Serve each connection in its own task, until cancelled. An error ends only its connection.
+
+    Args:
+        client_of: Returns the client in whose name a connection takes its place.
+    """
 
     async def serve_one(stream: trio.SocketStream) -> None:
         with bulkhead.contain():
             async with stream:
-                with places.take() as place:
+                with places.take(client_of(stream)) as place:
                     await serve(stream, place)
 
     async with trio.open_nursery() as nursery:

@@ -1,6 +1,6 @@
 """Forwards DNS queries unchanged to upstream servers, one after the other.
 
-Owns: the order, deadlines and limits. Source: moby daemon/libnetwork/resolver.go (forwardExtDNS).
+Owns: the order and the deadlines. Source: moby daemon/libnetwork/resolver.go (forwardExtDNS).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from engine.drivers.linux.network.questions import failure
 
 UPSTREAMS_MAX = 3
 TIMEOUT_S = 4.0
-CONCURRENT_MAX = 1024
 _PORT = 53
+_LENGTH = struct.Struct(">H")
 _ANSWER_BYTES_MAX = 65535
 _SERVFAIL, _REFUSED = 2, 5
 """RFC 1035, 4.1.1."""
@@ -38,22 +38,9 @@ class Forwarder:
     def __init__(self, upstreams: Sequence[str], open_socket: Open = open_here) -> None:
         self._open = open_socket
         self._upstreams = tuple(upstreams)[:UPSTREAMS_MAX]
-        self._outstanding = 0
 
-    async def forward(self, packet: bytes, send: Callable[[bytes], Awaitable[None]], stream: bool) -> None:
-        """Query the upstreams in order until one returns neither SERVFAIL nor REFUSED; else return SERVFAIL. With more
-        than 1024 concurrent queries, return REFUSED immediately."""
-        if self._outstanding >= CONCURRENT_MAX:
-            await send(failure(packet, _REFUSED))
-            return
-        self._outstanding += 1
-        try:
-            answer = await self._ask_all(packet, stream=stream)
-        finally:
-            self._outstanding -= 1
-        await send(answer if answer is not None else failure(packet, _SERVFAIL))
-
-    async def _ask_all(self, packet: bytes, *, stream: bool) -> bytes | None:
+    async def forward(self, packet: bytes, *, stream: bool) -> bytes:
+        """Return the first reply of the upstreams, in order, that is neither SERVFAIL nor REFUSED; else SERVFAIL."""
         for upstream in self._upstreams:
             answer = None
             with trio.move_on_after(TIMEOUT_S):
@@ -63,7 +50,7 @@ class Forwarder:
                     continue
             if answer is not None and answer[3] & 0xF not in (_SERVFAIL, _REFUSED):
                 return answer
-        return None
+        return failure(packet, _SERVFAIL)
 
 
 async def _ask_udp(open_socket: Open, upstream: str, packet: bytes) -> bytes:
@@ -81,17 +68,36 @@ async def _ask_tcp(open_socket: Open, upstream: str, packet: bytes) -> bytes:
     with await open_socket(_family(upstream), socket.SOCK_STREAM) as client:
         await client.connect((upstream, _PORT))
         stream = trio.SocketStream(client)
-        await stream.send_all(struct.pack(">H", len(packet)) + packet)
-        buffered = bytearray()
-        while len(buffered) < 2 or len(buffered) < 2 + int.from_bytes(buffered[:2], "big"):
-            data = await stream.receive_some(_ANSWER_BYTES_MAX)
-            if not data:
-                raise EOFError
-            buffered += data
-        answer = bytes(buffered[2 : 2 + int.from_bytes(buffered[:2], "big")])
+        await send_message(stream, packet)
+        answer = await receive_message(stream)
         if len(answer) < 12:
             raise EOFError
         return answer
+
+
+async def send_message(stream: trio.SocketStream, message: bytes) -> None:
+    """Send a DNS message over TCP, preceded by its length (RFC 1035, 4.2.2)."""
+    await stream.send_all(_LENGTH.pack(len(message)) + message)
+
+
+async def receive_message(stream: trio.SocketStream) -> bytes:
+    """Receive one DNS message over TCP, and nothing after it.
+
+    Raises:
+        EOFError: The peer has closed the connection.
+    """
+    (length,) = _LENGTH.unpack(await _receive_exactly(stream, _LENGTH.size))
+    return await _receive_exactly(stream, length)
+
+
+async def _receive_exactly(stream: trio.SocketStream, size: int) -> bytes:
+    received = bytearray()
+    while len(received) < size:
+        data = await stream.receive_some(size - len(received))
+        if not data:
+            raise EOFError
+        received += data
+    return bytes(received)
 
 
 def _family(address: str) -> socket.AddressFamily:

@@ -13,6 +13,8 @@ import dnslib
 import msgspec
 
 UDP_BYTES_MIN = 512
+QUERY_BYTES_MAX = 4096
+"""A query has one name of at most 255 bytes, and options. It is kept in memory while it is forwarded."""
 _HEADER = struct.Struct(">HHHHHH")
 _LABEL_BYTES_MAX = 63
 _NAME_BYTES_MAX = 255
@@ -52,7 +54,7 @@ def read_question(packet: bytes) -> Question:
     if flags & _OPCODE:
         raise MalformedQuestion(dnslib.RCODE.NOTIMP)
     end = _end_of_name(packet, _HEADER.size) + 4
-    if questions != 1 or end > len(packet):
+    if questions != 1 or not end <= len(packet) <= QUERY_BYTES_MAX:
         raise MalformedQuestion(dnslib.RCODE.FORMERR)
     udp_bytes = UDP_BYTES_MIN
     if additional and not answers and not authorities and len(packet) >= end + _OPT.size:

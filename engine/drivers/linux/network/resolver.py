@@ -16,10 +16,10 @@ import contextlib
 import errno
 import importlib
 import ipaddress
+import math
 import os
 import socket
-import struct
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import dnslib
@@ -31,8 +31,8 @@ from engine.bulkhead import Bulkhead
 from engine.drivers.linux.network import netlink
 from engine.drivers.linux.network.connections import Place, Places, serve_connections
 from engine.drivers.linux.network.dns_redirect import redirect
-from engine.drivers.linux.network.forwarding import Forwarder
-from engine.drivers.linux.network.questions import MalformedQuestion, Question, failure, read_question
+from engine.drivers.linux.network.forwarding import Forwarder, receive_message, send_message
+from engine.drivers.linux.network.questions import QUERY_BYTES_MAX, MalformedQuestion, Question, failure, read_question
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.zones import NamedZone, Zone, find, make_zone, reverse
 from engine.drivers.ports.network import NO_NAMES, NameRecord, OwnNames
@@ -43,11 +43,18 @@ _PORT = 53
 _REMEMBERED_BYTES_MAX = 512
 _RECORD_BYTES_MIN = 16
 """An address with its compressed name."""
-_QUERY_BYTES_MAX = 65535
+_MESSAGE_BYTES_MAX = 65535
 _ID_BYTES = 2
 _REMEMBERED_MAX = 256
 _TCP_IDLE_S = 10
-_TCP_CONNECTIONS_MAX = 128
+_TCP_CONNECTIONS_MAX = 256
+"""Of all sandboxes together."""
+_TCP_BUFFER_BYTES = 16384
+"""Fixed, because the kernel would let each buffer grow to megabytes, at this process's expense."""
+_FORWARDS_MAX = 2048
+"""Concurrently forwarded UDP queries of all sandboxes together."""
+_FORWARDS_PER_SANDBOX_MAX = 1024
+"""The same as in moby."""
 _ADDRESS_TYPES = {1: "ipv4_address", 28: "ipv6_address"}
 """A and AAAA, as numbers because dnslib is imported for the first resolver."""
 
@@ -97,6 +104,8 @@ class LinuxResolver:
         """The number of changes of zones, which dates a reply."""
         self._bulkhead = Bulkhead("resolver")
         self._ports = _Ports(0, 0)
+        self._connections = Places(_TCP_CONNECTIONS_MAX)
+        self._forwards = Places(_FORWARDS_MAX)
 
     async def serve(
         self,
@@ -181,73 +190,62 @@ class LinuxResolver:
     async def _serve_udp(self, served: _Sandbox, nursery: trio.Nursery) -> None:
         while True:
             try:
-                packet, client = await served.udp.recvfrom(_QUERY_BYTES_MAX)
+                packet, client = await served.udp.recvfrom(QUERY_BYTES_MAX + 1)
             except ConnectionError:
                 continue  # an ICMP error for a reply to a closed socket
+            reply = self._reply_without_upstream(served, packet, stream=False)
+            if reply is None and self._forwards.held_by(served) >= _FORWARDS_PER_SANDBOX_MAX:
+                reply = failure(packet, dnslib.RCODE.REFUSED)
+            if reply is None:
+                await nursery.start(self._forward_udp, served, packet, client)
+            elif reply:
+                with contextlib.suppress(OSError):
+                    await served.udp.sendto(reply, client)
 
-            async def send(answer: bytes, client: tuple[object, ...] = client) -> None:
-                with contextlib.suppress(OSError, trio.ClosedResourceError):
-                    await served.udp.sendto(answer, client)
-
-            await self._handle(served, packet, send, nursery, stream=False)
+    async def _forward_udp(
+        self, served: _Sandbox, packet: bytes, client: tuple[str, int], task_status: trio.TaskStatus[None]
+    ) -> None:
+        with self._bulkhead.contain(), self._forwards.take(served):
+            task_status.started()
+            reply = await served.forwarder.forward(packet, stream=False)
+            with contextlib.suppress(OSError, trio.ClosedResourceError):
+                await served.udp.sendto(reply, client)
 
     async def _serve_tcp(self, served: _Sandbox) -> None:
         async def converse(client: trio.SocketStream, place: Place) -> None:
-            async with trio.open_nursery() as nursery:
-                with contextlib.suppress(trio.BrokenResourceError, trio.TooSlowError):
-                    await self._converse(served, client, place, nursery)
+            with contextlib.suppress(trio.BrokenResourceError, trio.TooSlowError, EOFError):
+                await self._converse(served, client, place)
 
-        await serve_connections(served.tcp, converse, Places(_TCP_CONNECTIONS_MAX), self._bulkhead)
+        await serve_connections(served.tcp, converse, self._connections, lambda _: served, self._bulkhead)
 
-    async def _converse(self, served: _Sandbox, client: trio.SocketStream, place: Place, nursery: trio.Nursery) -> None:
-        """Handle the queries of one connection, each preceded by its length; replies may be sent in another order."""
-        writing = trio.Lock()
+    async def _converse(self, served: _Sandbox, client: trio.SocketStream, place: Place) -> None:
+        """Answer the queries of one connection in order, as moby does.
 
-        async def send(answer: bytes) -> None:
-            async with writing:
-                with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                    await client.send_all(struct.pack(">H", len(answer)) + answer)
-
-        buffered = bytearray()
+        The next query is read only after the reply has been sent, so a client that does not read stalls only itself.
+        """
         while True:
             with trio.fail_after(_TCP_IDLE_S):
-                data = await client.receive_some(_QUERY_BYTES_MAX)
-            if not data:
-                return
+                packet = await receive_message(client)
             place.used()
-            buffered += data
-            while len(buffered) >= 2 and len(buffered) >= 2 + (length := int.from_bytes(buffered[:2], "big")):
-                packet = bytes(buffered[2 : 2 + length])
-                del buffered[: 2 + length]
-                await self._handle(served, packet, send, nursery, stream=True)
+            reply = self._reply_without_upstream(served, packet, stream=True)
+            if reply is None:
+                reply = await served.forwarder.forward(packet, stream=True)
+            if reply:
+                with trio.fail_after(_TCP_IDLE_S):
+                    await send_message(client, reply)
 
-    async def _handle(
-        self,
-        served: _Sandbox,
-        packet: bytes,
-        send: Callable[[bytes], Awaitable[None]],
-        nursery: trio.Nursery,
-        *,
-        stream: bool,
-    ) -> None:
-        known = served.remembered.get((stream, packet[_ID_BYTES:]))
-        if known is not None and served.as_of == self._changes:
-            await send(packet[:_ID_BYTES] + known)
-            return
+    def _reply_without_upstream(self, served: _Sandbox, packet: bytes, *, stream: bool) -> bytes | None:
+        """Return the reply, b"" for a packet that gets none, or None if the query must be forwarded."""
+        cached = served.remembered.get((stream, packet[_ID_BYTES:]))
+        if cached is not None and served.as_of == self._changes:
+            return packet[:_ID_BYTES] + cached
         try:
             question = read_question(packet)
         except MalformedQuestion as malformed:
-            if malformed.code >= 0:
-                await send(failure(packet, malformed.code))
-            return
-        answer = failure(packet, dnslib.RCODE.SERVFAIL)
+            return failure(packet, malformed.code) if malformed.code >= 0 else b""
         with self._bulkhead.contain():
-            local = self._local_answer(served, packet, question, stream=stream)
-            if local is None:
-                nursery.start_soon(self._forward, served.forwarder, packet, send, stream)
-                return
-            answer = local
-        await send(answer)
+            return self._local_answer(served, packet, question, stream=stream)
+        return failure(packet, dnslib.RCODE.SERVFAIL)
 
     def _local_answer(self, served: _Sandbox, packet: bytes, question: Question, *, stream: bool) -> bytes | None:
         """Return the reply as bytes, or None if the query must be forwarded."""
@@ -259,16 +257,10 @@ class LinuxResolver:
         served.turn += 1
         if local is None:
             return None
-        answer = _cut(local, _QUERY_BYTES_MAX if stream else question.udp_bytes)
+        answer = _cut(local, _MESSAGE_BYTES_MAX if stream else question.udp_bytes)
         if len(local.rr) < 2:  # with several addresses, the order changes
             self._remember(served, (stream, packet[_ID_BYTES:]), answer[_ID_BYTES:])
         return answer
-
-    async def _forward(
-        self, forwarder: Forwarder, packet: bytes, send: Callable[[bytes], Awaitable[None]], stream: bool
-    ) -> None:
-        with self._bulkhead.contain():
-            await forwarder.forward(packet, send, stream)
 
     def _remember(self, served: _Sandbox, question: tuple[bool, bytes], answer: bytes) -> None:
         """Cache a reply until a zone changes: for the same query it has the same bytes, except for the id. Parsing the
@@ -356,11 +348,11 @@ def _cut(reply: dnslib.DNSRecord, limit: int) -> bytes:
     if len(packed) <= limit and len(reply.rr) == whole:
         return packed
     reply.header.tc = 1
-    packed = reply.pack()
-    while len(packed) > limit and reply.rr:
-        reply.rr.pop()
-        packed = reply.pack()
-    return packed
+    if len(packed) > limit:
+        # All records of a reply have the same size. Packing it again for each one that is removed would take seconds.
+        record_bytes = (len(packed) - len(reply.reply().pack())) // len(reply.rr)
+        del reply.rr[-math.ceil((len(packed) - limit) / record_bytes) :]
+    return bytes(reply.pack())
 
 
 def _open_sockets(ports: _Ports) -> tuple[socket.socket, socket.socket]:
@@ -376,6 +368,8 @@ def _open_sockets(ports: _Ports) -> tuple[socket.socket, socket.socket]:
                 if error.errno != errno.EADDRINUSE:
                     raise
                 opened.bind((RESOLVER_ADDRESS, 0))
+        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
+            tcp.setsockopt(socket.SOL_SOCKET, option, _TCP_BUFFER_BYTES)
         tcp.listen(64)
         with netlink.open_socket(netlink.NETFILTER) as netfilter:
             redirect(netfilter, RESOLVER_ADDRESS, _PORT, udp=udp.getsockname()[1], tcp=tcp.getsockname()[1])
