@@ -16,7 +16,6 @@ from engine.config.reload import left_alone, log_level
 from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.errors import PortError
-from engine.sockets import handshakes
 
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
@@ -32,7 +31,6 @@ def prepare_process() -> None:
     sys.setswitchinterval(0.001)
     memory.configure_heap()
     memory.settle()
-    handshakes.cover_ssl_streams()
 
 
 async def until_told_to_stop(

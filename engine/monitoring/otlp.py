@@ -19,6 +19,8 @@ from engine.errors import PortError, ungrouped
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone
 from engine.monitoring.posting import DEADLINE_S, post
+from engine.sockets.http_transport import HttpTransport
+from engine.sockets.tls_stream import TlsStream
 
 INTERNAL, SERVER = 1, 2
 
@@ -103,13 +105,13 @@ class Collector:
     async def export(self, request: bytes) -> None:
         """Send an encoded ExportRequest. Raises PortError."""
         if not self._is_grpc:
-            async with httpx.AsyncClient(verify=self._tls) as client:
+            async with httpx.AsyncClient(transport=HttpTransport(self._tls)) as client:
                 await post(client, self._url, request, {**self._headers, "Content-Type": "application/x-protobuf"})
             return
         try:
             with trio.fail_after(DEADLINE_S), ungrouped():
                 await self._call(request)
-        except (OSError, ValueError, trio.TooSlowError) as error:
+        except (OSError, ValueError, trio.BrokenResourceError, trio.TooSlowError) as error:
             raise PortError("export", f"the receiver did not answer ({type(error).__name__})") from error
 
     async def _call(self, request: bytes) -> None:
@@ -117,7 +119,10 @@ class Collector:
         is_secure = url.scheme == "https"
         async with await trio.open_tcp_stream(url.hostname or "", url.port or (443 if is_secure else 4317)) as plain:
             self._tls.set_alpn_protocols(["h2"])
-            stream = trio.SSLStream(plain, self._tls, server_hostname=url.hostname) if is_secure else plain
+            stream: trio.abc.Stream = plain
+            if is_secure:
+                stream = TlsStream(plain, self._tls, server_hostname=url.hostname)
+                await stream.do_handshake()
             caller = grpc.Caller(Connection(cast(ByteStream, stream)), url.scheme, url.netloc)
             async with trio.open_nursery() as nursery:
                 await nursery.start(caller.connection.run)

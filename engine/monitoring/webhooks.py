@@ -25,6 +25,7 @@ from engine.errors import PortError
 from engine.monitoring.posting import post
 from engine.reactors.base import ReactorContext
 from engine.reactors.tasks import retry_until_done
+from engine.sockets.http_transport import HttpTransport
 
 NAME = "webhooks"
 BATCH_S = 0.5
@@ -43,7 +44,7 @@ async def deliver(context: ReactorContext, hook: Webhook) -> None:
     """Send messages until cancelled."""
     await subscribe(context, hook)
     after, filters = context.application.state(CURSOR, OF_WEBHOOK + hook.name).after, Filters(hook.filters)
-    async with httpx.AsyncClient() as client:
+    async with httpx.AsyncClient(transport=HttpTransport()) as client:
         while True:
             messages = await context.views.events.next_messages(after)
             after = messages[-1].cursor

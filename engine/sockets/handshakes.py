@@ -21,9 +21,6 @@ THREADS_MAX = 4
 """For each kind."""
 CLIENT_BYTES_MAX = 32 << 10
 """A client whose handshake is not complete after this is refused. A server may send OpenSSL's 100 kB."""
-READ_BYTES = 4096
-
-_usual_init, _usual_handshake = trio.SSLStream.__init__, trio.SSLStream._do_handshake
 
 
 class _Threads:
@@ -72,42 +69,3 @@ class Handshake:
     def release_on_behalf_of(self, borrower: object) -> None:
         self._all.release_on_behalf_of(borrower)
         self._own.release_on_behalf_of(borrower)
-
-
-def cover_ssl_streams() -> None:
-    """Make each `trio.SSLStream` of this process use `Handshake`, and refuse a second handshake, as Go does. The class
-    itself is changed, because httpx makes its own streams and has no hook for them. This needs private names of trio,
-    whose version pyproject.toml limits."""
-    trio.SSLStream.__init__ = _init  # type: ignore[method-assign,assignment]
-    trio.SSLStream._do_handshake = _handshake  # type: ignore[method-assign,assignment]
-
-
-def _init(stream: Any, transport: trio.abc.Stream, ssl_context: ssl.SSLContext, **options: Any) -> None:
-    ssl_context.options |= ssl.OP_NO_RENEGOTIATION
-    _usual_init(stream, transport, ssl_context, **options)
-
-
-async def _handshake(stream: Any) -> None:
-    tls, transport = stream._ssl_object, stream.transport_stream
-    try:
-        handshake = Handshake(tls, stream._incoming, _host_of(transport))
-        while not await handshake.step():
-            if stream._outgoing.pending:
-                await transport.send_all(stream._outgoing.read())
-            if data := await transport.receive_some(READ_BYTES):
-                stream._incoming.write(data)
-            else:
-                stream._incoming.write_eof()
-    except BaseException as error:
-        stream._state = type(stream._state).BROKEN
-        if isinstance(error, OSError):
-            raise trio.BrokenResourceError from error
-        raise
-    await _usual_handshake(stream)  # only sends the last messages
-
-
-def _host_of(transport: trio.abc.Stream) -> str:
-    """Raises OSError."""
-    transport = getattr(transport, "transport_stream", transport)  # TLS inside the TLS of a proxy
-    address = transport.socket.getpeername() if isinstance(transport, trio.SocketStream) else ""
-    return str(address[0]) if isinstance(address, tuple) else ""

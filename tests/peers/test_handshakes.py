@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from engine.aggregates.values.cluster import Role
-from engine.sockets import handshakes
 from engine.sockets.handshakes import THREADS_MAX, Handshake
+from engine.sockets.http_transport import HttpTransport
 from tests.peers.test_certificates import ECDSA, NO_NAME, der
 from tests.peers.test_floods import LongestStep
 from tests.peers.test_server import HOST, echoes, keys_of, served
@@ -69,11 +69,8 @@ async def test_a_strangers_certificates_do_not_hold_up_a_manager(tmp_path: Path)
         assert await echoes(address, keys_of(Role.WORKER))
 
 
-async def test_a_servers_certificates_do_not_hold_up_httpx(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_servers_certificates_do_not_hold_up_httpx(tmp_path: Path) -> None:
     """Registries, webhooks and plugins are reached in this way."""
-    for name in ("__init__", "_do_handshake"):
-        monkeypatch.setattr(trio.SSLStream, name, getattr(trio.SSLStream, name))
-    handshakes.cover_ssl_streams()
     server = showing(tmp_path, 4 * slow_certificate(), ssl.PROTOCOL_TLS_SERVER)
 
     def answer() -> None:
@@ -82,7 +79,7 @@ async def test_a_servers_certificates_do_not_hold_up_httpx(tmp_path: Path, monke
 
     with socket.create_server((HOST, 0)) as listener:
         ours = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        async with httpx.AsyncClient(verify=ours, trust_env=False, timeout=60) as client, trio.open_nursery() as tasks:
+        async with httpx.AsyncClient(transport=HttpTransport(ours), timeout=60) as client, trio.open_nursery() as tasks:
             tasks.start_soon(trio.to_thread.run_sync, answer)
             with without_long_steps(), pytest.raises(httpx.ConnectError):
                 await client.get(f"https://{HOST}:{listener.getsockname()[1]}")

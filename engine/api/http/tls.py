@@ -10,13 +10,14 @@ import contextlib
 import logging
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import cast
+from typing import Any
 
 import trio
 
 from engine.api.http.connection import LINGER_S, READ_BYTES
 from engine.api.http.peer import Peer
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.sockets.tls_stream import TlsStream
 
 logger = logging.getLogger("ishmael.tls")
 HANDSHAKE_S = 10.0
@@ -30,7 +31,6 @@ def server_context(config: DaemonConfig) -> ssl.SSLContext:
     """Read certificate, key and authority. Raises ConfigError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
     context.set_alpn_protocols(["http/1.1"])
     try:
@@ -68,17 +68,17 @@ class TlsTerminator:
         """Call `handle` with the plain side of a connection, and relay until every process has closed that side."""
         with stream.socket, contextlib.suppress(*_GONE):
             peer = Peer.of(stream.socket)
-            secure = trio.SSLStream(stream, self._context, server_side=True)
-            if not await self._handshake(secure, peer):
+            secure = TlsStream(stream, self._context, server_side=True)
+            if not await self._handshake(secure, stream, peer):
                 return
             ours, theirs = trio.socket.socketpair()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(handle, trio.SocketStream(theirs), peer)
                 with ours, contextlib.suppress(*_GONE):
                     await _relay(secure, trio.SocketStream(ours))
-                    await _close(secure)
+                    await _close(secure, stream)
 
-    async def _handshake(self, secure: trio.SSLStream[trio.SocketStream], peer: Peer) -> bool:
+    async def _handshake(self, secure: TlsStream, stream: trio.SocketStream, peer: Peer) -> bool:
         """Return whether the client is admitted, and add its certificate to `peer`."""
         if len(self._handshakes) >= HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes))
@@ -92,26 +92,19 @@ class TlsTerminator:
                 if trio.current_time() >= self._quiet_until:
                     self._quiet_until = trio.current_time() + COMPLAINTS_APART_S
                     logger.warning("TLS handshake error from %s: %s", peer.address, error.__cause__)
-                await _send_alert(secure)
+                await _linger(stream)  # so that the client reads the alert
                 return False
             finally:
                 self._handshakes.pop(scope, None)
-            if certificate := secure.getpeercert(binary_form=True):
-                names = [
-                    value for part in secure.getpeercert()["subject"] for key, value in part if key == "commonName"
-                ]
+            if certificate := secure.ssl_object.getpeercert(binary_form=True):
+                details: Any = secure.ssl_object.getpeercert()
+                names = [value for part in details["subject"] for key, value in part if key == "commonName"]
                 peer.certificate, peer.common_name = ssl.DER_cert_to_PEM_cert(certificate), names[-1] if names else ""
             return True
         return False
 
 
-async def _send_alert(secure: trio.SSLStream[trio.SocketStream]) -> None:
-    """trio drops the alert of a failed handshake, so that a client would report a reset and not `bad certificate`."""
-    await secure.transport_stream.send_all(cast(ssl.MemoryBIO, vars(secure)["_outgoing"]).read())
-    await _linger(secure.transport_stream)
-
-
-async def _relay(secure: trio.SSLStream[trio.SocketStream], plain: trio.SocketStream) -> None:
+async def _relay(secure: TlsStream, plain: trio.SocketStream) -> None:
     """The client's close_notify ends only its input, as `docker run -i` needs it."""
 
     async def inward() -> None:
@@ -132,8 +125,8 @@ async def _relay(secure: trio.SSLStream[trio.SocketStream], plain: trio.SocketSt
         nursery.cancel_scope.cancel()
 
 
-async def _close(secure: trio.SSLStream[trio.SocketStream]) -> None:
-    with secure.transport_stream.socket.dup() as kept:
+async def _close(secure: TlsStream, stream: trio.SocketStream) -> None:
+    with stream.socket.dup() as kept:
         with trio.move_on_after(HANDSHAKE_S):
             await secure.aclose()
         await _linger(trio.SocketStream(kept))

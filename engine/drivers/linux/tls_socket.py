@@ -1,6 +1,6 @@
 """A TLS stream directly on a non-blocking socket.
 
-`trio.SSLStream` works over any stream, and takes several turns of the event loop for each message. A commit of a swarm
+`TlsStream` works over any stream, and takes several turns of the event loop for each message. A commit of a swarm
 waits for two messages, so this one takes one turn to receive and, while the kernel has room, none to send.
 
 OpenSSL gets one record in each turn, and never the socket. It reads on until a record has data, so a stranger could

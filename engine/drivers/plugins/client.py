@@ -17,6 +17,7 @@ from engine.aggregates.values.go_json import fold
 from engine.drivers.plugins.sockets import pinned
 from engine.drivers.ports.plugins import A, Answer, Plugin, PluginRefused
 from engine.errors import Fault, PortError
+from engine.sockets.http_backend import NetworkBackend
 
 MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"
 CALL_S = 30.0
@@ -83,7 +84,7 @@ async def _posted(
             path = stack.enter_context(pinned(path)) if path and plugin.managed else path
         except OSError as error:
             raise httpcore.ConnectError(error.strerror) from error
-        async with httpcore.AsyncConnectionPool(uds=path, ssl_context=tls) as pool:
+        async with httpcore.AsyncConnectionPool(uds=path, ssl_context=tls, network_backend=NetworkBackend()) as pool:
             async with pool.stream("POST", url, headers=headers, content=body) as response:
                 yield response
 

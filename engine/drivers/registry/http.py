@@ -15,6 +15,7 @@ import httpx
 
 from engine.drivers.registry.policy import RegistryPolicy, is_insecure, tls_context, trust_state
 from engine.errors import Fault, PortError
+from engine.sockets.http_transport import HttpTransport
 
 ERROR_BYTES_MAX = 64 << 10
 _REDIRECTS_MAX = 10
@@ -101,9 +102,8 @@ class Transport:
         if known is not None and known.trust == trust:
             return known.client
         client = httpx.AsyncClient(
-            verify=tls_context(self.policy, host, verify=verify),
+            transport=HttpTransport(tls_context(self.policy, host, verify=verify)),
             timeout=self._timeout,
-            limits=httpx.Limits(max_connections=None, max_keepalive_connections=4, keepalive_expiry=30.0),
             headers={"User-Agent": self.policy.user_agent, "Accept-Encoding": "identity"},
             follow_redirects=False,
         )

@@ -17,6 +17,7 @@ import trio
 from engine.drivers.linux.runtime.supervisor.logs.dial import KINDS, Fifo
 from engine.drivers.linux.runtime.supervisor.logs.secure import context
 from engine.drivers.linux.runtime.supervisor.logs.shipper_link import reach
+from engine.sockets.tls_stream import TlsStream
 
 DEADLINE_S = 10.0
 
@@ -126,6 +127,6 @@ async def _try_handshake(server: dict[str, Any]) -> None:
         files = ", ".join(filter(None, map(server["tls"].get, ("ca", "cert", "key"))))
         raise NoLogServer(f"could not load the TLS files ({files}): {error.strerror}") from error
     sock = await _remote(server)
-    stream = trio.SSLStream(trio.SocketStream(sock), prepared, server_hostname=server["tls"]["name"])
+    stream = TlsStream(trio.SocketStream(sock), prepared, server_hostname=server["tls"]["name"])
     async with stream:
         await stream.do_handshake()
