@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
 from engine.build.dockerfile.errors import Fault, Ranges
-from engine.build.graph import CUSTOM_NAME, Graph, Location, Metadata, SourceFile, Vertex, vertex
+from engine.build.graph import CUSTOM_NAME, MOUNTS_MAX, Graph, Location, Metadata, SourceFile, Vertex, vertex
 from engine.build.operations import (
     NONE,
     Copy,
@@ -153,6 +153,7 @@ class _Assembly:
         return Input(digest=self._digests[id(output.step)], index=output.index)
 
     def _add(self, step: Step) -> None:
+        _check_size(step)
         given = [self._input(source) for source in step.sources]
         inputs = list(dict.fromkeys((one.digest, one.index) for one in given if one is not None))
         numbers = [NONE if one is None else inputs.index((one.digest, one.index)) for one in given]
@@ -169,6 +170,15 @@ class _Assembly:
         self.metadata[made.digest] = step.metadata
         if step.ranges:
             self.locations[made.digest] = (*self.locations.get(made.digest, ()), Location(ranges=step.ranges))
+
+
+def _check_size(step: Step) -> None:
+    """Raise Fault for a step that `from_definition` would refuse when a client sends the graph back."""
+    match step.operation:
+        case Exec(mounts=mounts) if len(mounts) > MOUNTS_MAX:
+            raise Fault(f"too many mounts in one instruction: the limit is {MOUNTS_MAX - 1}", step.ranges)
+        case File(actions=actions) if max(len(actions), len(step.sources)) > MOUNTS_MAX:
+            raise Fault(f"too many sources in one instruction: the limit is {MOUNTS_MAX}", step.ranges)
 
 
 def _renumbered(operation: Operation, numbers: Sequence[int], inputs: int) -> Operation:

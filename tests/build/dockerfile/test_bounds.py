@@ -68,6 +68,7 @@ BOMBS = {
     "a long chain": "FROM busybox\n" + "RUN a\n" * 9_900,
     "many documents": "FROM busybox\nCOPY " + "<<a " * 10_000 + "/x\n" + "a\n" * 10_000,
     "many sources": "FROM busybox\nCOPY " + "a " * 30_000 + "/x/\n",
+    "many mounts": "FROM busybox\nRUN " + "".join(f"--mount=dst=/{number} " for number in range(2_000)) + "a\n",
     "a pattern with many stars": "FROM busybox\nENV a=" + "a" * 50_000 + "\nENV b=${a//" + "*a" * 500 + "b/x}",
     "many instructions": "FROM busybox\n" + "RUN a\n" * 1_000_000,
     "many lines": "FROM busybox\nRUN a" + "\\\n" * 1_000_000,
