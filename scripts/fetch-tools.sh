@@ -2,9 +2,10 @@
 # Fetch programs for the tests into .tools/. They are not installed, because their packages would start services.
 #   docker-registry   a registry on loopback
 #   runc, crun        foreign OCI runtimes
-#   docker            the CLI, unless one of version 28 or later is on PATH
-#   docker compose    version 2, as a plugin of the CLI, unless the CLI has one; docker buildx, too
+#   docker            the CLI, unless one of version 28 is on PATH
+#   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   skopeo, dockerd   other programs with which images are exchanged
+# The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
 # Idempotent: existing programs are not fetched again. Needs apt-get and dpkg-deb; root only if package lists are
 # missing.
 set -eu
@@ -54,10 +55,11 @@ candidate() { LC_ALL=C apt-cache policy "$1" 2>/dev/null | sed -n 's/ *Candidate
 
 # The tests use flags that older versions lack, such as `--mount type=image`.
 oldest_cli=28
-is_new_enough() { # a CLI, which may be missing or unable to run
+major_version() { # a CLI, which may be missing or unable to run
     major=$("$1" --version 2>/dev/null | sed -n 's/^Docker version \([0-9]*\).*/\1/p')
-    [ "${major:-0}" -ge $oldest_cli ]
+    echo "${major:-0}"
 }
+is_new_enough() { [ "$(major_version "$1")" -ge $oldest_cli ]; }
 
 # Ubuntu has a current CLI. Debian 12 and 13 take that of Debian 14, which needs only the C library. It has its own
 # folder, because usr/bin/docker comes with dockerd, and some tests need that older one.
@@ -65,7 +67,7 @@ fetch_cli() (
     tools=$tools/cli
     is_new_enough "$tools/usr/bin/docker" && return 0
     rm -rf "$tools"
-    is_new_enough docker && return 0
+    [ "$(major_version docker)" -eq $oldest_cli ] && return 0
     if dpkg --compare-versions "$(candidate docker.io | grep '^[0-9]')" ge $oldest_cli; then
         fetch docker-cli usr/bin/docker 2>/dev/null || fetch docker.io usr/bin/docker
     else
@@ -93,7 +95,7 @@ fetch_each_plugin() { # packages
     return $status
 }
 
-has_plugin() { [ -e "$tools/$plugins/docker-$1" ] || docker "$1" version >/dev/null 2>&1; }
+has_plugin() { [ -e "$tools/$plugins/docker-$1" ]; }
 
 fetch_own() { # plugin, packages that may bring it: where the machine's own release has it
     plugin=$1
@@ -112,8 +114,8 @@ fetch runc usr/sbin/runc
 fetch libyajl2 "usr/lib/$(uname -m)-linux-gnu/libyajl.so.2"
 fetch crun usr/bin/crun
 ln -sf ../sbin/runc "$tools/usr/bin/runc"
-fetch_cli || { echo "the tests need a docker CLI of version $oldest_cli or later: put one on PATH" >&2; exit 1; }
-fetch_plugins || echo "no docker compose or buildx: their tests will be skipped" >&2
+fetch_cli || is_new_enough docker || { echo "the tests need a docker CLI of version $oldest_cli or later: put one on PATH" >&2; exit 1; }
+fetch_plugins || echo "no docker compose or buildx: their tests will use the CLI's own, or be skipped" >&2
 
 libraries="usr/lib/$(uname -m)-linux-gnu"
 lacks() { # program, a library

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -29,6 +30,13 @@ def engines_leave_nothing_behind() -> Iterator[None]:
     while left := [leak for engine in Engine.made for leak in engine.leaks()]:
         assert time.monotonic() < deadline, "engines under test left behind:\n" + "\n".join(left)
         time.sleep(0.05)
+
+
+def pytest_configure() -> None:
+    """Drop the user's settings for Docker's clients, such as DOCKER_CONTEXT, which would override those of a test."""
+    for name in list(os.environ):
+        if name.startswith(("DOCKER_", "BUILDX_", "BUILDKIT_", "COMPOSE_")):
+            del os.environ[name]
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

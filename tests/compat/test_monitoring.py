@@ -51,8 +51,11 @@ def scraped(engine: Engine, path: str = "/metrics") -> str:
     return exchange(connected(engine, 9323), f"GET {path} HTTP/1.0\r\nHost: node7\r\n\r\n".encode()).decode()
 
 
-def test_metrics_count_what_happened_and_the_dashboard_uses_them(engine: Engine) -> None:
+def test_metrics_count_what_happened_and_the_dashboard_uses_them(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """MET-01, MET-02."""
+    monkeypatch.setenv("DOCKER_BUILDKIT", "0")  # also on a machine that has buildx
     engine.cli("run", "-d", "--health-cmd", "false", "--health-interval", "50ms", "busybox", "sleep", "1000")
     engine.cli("build", "-", data="FROM busybox\nRUN false\n", check=False)
     engine.cli("build", "-", data="FROM busybox\nWALK\n", check=False)
@@ -103,8 +106,9 @@ def spans() -> list[otlp.Span]:
     return [span for source in sources for scope in source.scopes for span in scope.spans]
 
 
-def test_a_build_has_a_span_for_each_step(engine: Engine) -> None:
+def test_a_build_has_a_span_for_each_step(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """API-15."""
+    monkeypatch.setenv("DOCKER_BUILDKIT", "0")
     engine.cli("build", "-", data="FROM busybox\nRUN echo traced\nRUN exit 7\n", check=False)
     (failed,) = engine.wait_for(lambda: [each for each in spans() if "exit 7" in each.name])
     (done,) = (each for each in spans() if "echo traced" in each.name)

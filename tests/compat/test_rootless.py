@@ -109,7 +109,10 @@ def test_files_belong_to_the_user_and_its_subordinate_ids(own: RootlessEngine) -
     assert [(own.home / name).stat().st_uid for name in "ab"] == [USER, FIRST_SUBORDINATE + 6]
 
 
-def test_a_replaced_folder_stays_replaced_in_builds_commits_and_archives(own: RootlessEngine, tmp_path: Path) -> None:
+def test_a_replaced_folder_stays_replaced_in_builds_commits_and_archives(
+    own: RootlessEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DOCKER_BUILDKIT", "0")  # also on a machine that has buildx
     (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY Dockerfile /d/old\nRUN rm -r /d; mkdir /d; touch /d/new\n")
     own.cli("build", "-t", "built", str(tmp_path))
     assert own.out("run", "--name", "changed", "built", "sh", "-c", "ls /d; rm -r /d; mkdir /d") == "new"

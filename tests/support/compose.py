@@ -24,8 +24,8 @@ CLEAR_LINE = "\x1b[2K"
 def install_plugin(engine: Engine) -> None:
     """Install the plugin for the engine's CLI; skips the test if there is none."""
     plugins = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
-    if PLUGIN.exists() and not plugins.exists():
-        plugins.mkdir()
+    if PLUGIN.exists() and not (plugins / PLUGIN.name).exists():
+        plugins.mkdir(exist_ok=True)
         (plugins / PLUGIN.name).symlink_to(PLUGIN)
     if engine.cli("compose", "version", check=False).returncode:
         pytest.skip("no docker compose: run scripts/fetch-tools.sh")

@@ -42,9 +42,11 @@ def running_dockerd(namespace: str, directory: Path, *flags: str) -> Iterator[Do
     are not visible to other processes."""
     socket, log = directory / "docker.sock", directory / "log"
     directory.mkdir(parents=True, exist_ok=True)
+    config = directory / "daemon.json"  # in place of the machine's, whose settings may conflict with the flags
+    config.write_text("{}")
     command = [
         "nsenter", f"--net=/run/netns/{namespace}", "unshare", "-m", "sh", "-ec", ALONE, "sh",
-        tool("dockerd"), "-H", f"unix://{socket}",
+        tool("dockerd"), "-H", f"unix://{socket}", "--config-file", str(config),
         "--data-root", str(directory / "data"), "--exec-root", str(directory / "exec"), "--pidfile",
         str(directory / "pid"), "--bridge=none", "--iptables=false", "--ip6tables=false", *flags,
     ]  # fmt: skip

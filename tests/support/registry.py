@@ -20,18 +20,27 @@ import pytest
 from tests.support.images import TestImage, digest
 
 TOOLS = Path(__file__).parents[2] / ".tools" / "usr" / "bin"
-CURRENT_CLI = TOOLS.parents[1] / "cli" / "usr" / "bin" / "docker"
-"""It exists only on a machine whose own CLI is missing or too old."""
+FETCHED_CLI = TOOLS.parents[1] / "cli" / "usr" / "bin" / "docker"
+"""Exists only if the CLI on PATH is missing or not of the version that the tests are written for."""
+
+
+def find_tool(name: str) -> str | None:
+    """Return the path of a program that tests use, or None.
+
+    What scripts/fetch-tools.sh has fetched comes before PATH: tests compare the engine with these versions, whichever
+    Docker the machine has installed.
+    """
+    if name == "docker":  # the one in TOOLS is old_cli()
+        return shutil.which(FETCHED_CLI) or shutil.which(name)
+    return shutil.which(name, path=TOOLS) or shutil.which(name)
 
 
 def tool(name: str) -> str:
-    """Return the path of a program on PATH or in .tools; skips the test if scripts/fetch-tools.sh has not been run."""
-    if name == "docker" and CURRENT_CLI.exists():
-        return str(CURRENT_CLI)
-    found = shutil.which(name) or shutil.which(name, path=str(TOOLS))
-    if found is None:
+    """Like `find_tool`, but skips the test if the program is missing."""
+    path = find_tool(name)
+    if path is None:
         pytest.skip(f"no {name}: run scripts/fetch-tools.sh")
-    return found
+    return path
 
 
 def old_cli() -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -15,14 +14,14 @@ from engine.drivers.linux import apparmor
 from engine.drivers.ports.runtime import Stdio
 from engine.errors import PortError
 from tests.support.containers import RuntimeFixture, logged
-from tests.support.registry import TOOLS
+from tests.support.registry import find_tool
 
 pytestmark = pytest.mark.root
 
 
 def runtimes() -> list[str]:
     named = [path for path in os.environ.get("ISHMAEL_TEST_RUNTIMES", "").split(":") if path]
-    found = (shutil.which(name) or shutil.which(name, path=str(TOOLS)) for name in ("runc", "crun"))
+    found = (find_tool(name) for name in ("runc", "crun"))
     return named or [path for path in found if path and runs(path)]
 
 
