@@ -10,7 +10,9 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 import signal
+import socket
 import subprocess
 import tarfile
 import threading
@@ -182,6 +184,24 @@ COPY f /f
     assert b"swordfish" not in (engine.data_root / "events.db").read_bytes()
     assert b"swordfish" not in (engine.data_root / "events.db-wal").read_bytes()
     assert "swordfish-file" not in engine.out("history", "--no-trunc", "secretive")
+
+
+def test_secrets_and_agents_of_a_step_have_no_path_on_the_host(engine: Engine, tmp_path: Path) -> None:
+    """A container that is given the folder (`--ipc host` gives /dev/shm) could read them, or replace them by links."""
+    (tmp_path / "secret").write_text("swordfish")
+    with socket.socket(socket.AF_UNIX) as agent:
+        agent.bind(str(tmp_path / "agent"))
+        agent.listen()
+        step = (
+            "RUN --mount=type=secret,id=s --mount=type=ssh sed 's/^/mount: /' /proc/self/mountinfo; ls -l /proc/$$/fd\n"
+        )
+        options = ("--secret", f"id=s,src={tmp_path / 'secret'}", "--ssh", f"default={tmp_path / 'agent'}")
+        output = build(engine, tmp_path / "context", step, *options)
+    mounts = [line.partition("mount: ")[2].split() for line in output.splitlines() if re.search(r"mount: \d", line)]
+    sources = {device: root for _, _, device, root, target, *_ in mounts if target.startswith("/run/")}
+    host_devices = {line.split()[2] for line in Path("/proc/self/mountinfo").read_text().splitlines()}
+    assert len(sources) == 1 and not sources.keys() & host_devices
+    assert not re.search(r"\d -> /$", output, re.MULTILINE), "the step has the descriptor of the directory"
 
 
 @pytest.mark.parametrize("buildkit", ["0", "1"])

@@ -240,21 +240,6 @@ async def test_layers_outlive_their_part(storage: LinuxStorage, trees: LinuxBuil
         assert (Path(lower, "f").read_bytes(), Path(lower, "f").stat().st_nlink) == (b"text", 1)
 
 
-async def test_no_user_can_prepare_the_directory_of_secrets(trees: LinuxBuildTrees) -> None:
-    """Its owner could replace a secret by a link to any file of the host."""
-    guessed = Path(trees.secret_directory(STEP))
-    await trees.remove_secret_files(STEP)
-    guessed.mkdir()
-    try:
-        os.chown(guessed, 1000, 1000)
-        folder = Path(await trees.add_secret_file(STEP, "s", b"", uid=0, gid=0, mode=0o400)).parent
-        assert (folder.parent, folder.stat().st_uid, folder.stat().st_mode & 0o777) == (Path("/dev/shm"), 0, 0o700)
-        await trees.recover()
-        assert not folder.exists()
-    finally:
-        guessed.rmdir()
-
-
 SMUGGLED: dict[str, Callable[[Path], object]] = {
     "nothing": lambda root: None,
     "whiteout": lambda root: (root / ".wh.group").touch(),

@@ -8,10 +8,11 @@ decide which parts are kept (engine/aggregates/build.py).
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
+import trio
 
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.drivers.ports.runtime import RootFilesystem
@@ -79,6 +80,35 @@ class NewFile(msgspec.Struct, frozen=True, kw_only=True):
     mtime_ns: int = 0
 
 
+class Permissions(msgspec.Struct, frozen=True, kw_only=True):
+    """The owner and mode of a file, as a step's process sees them."""
+
+    uid: int = 0
+    gid: int = 0
+    mode: int = 0o600
+
+
+class SecretDirectory(Protocol):
+    """A directory in memory that has no path on the host. Methods raise PortError."""
+
+    @property
+    def fd(self) -> int:
+        """The descriptor for `Launch.sources_fd`. It can be given to one process only."""
+        ...
+
+    def path(self, name: str) -> str:
+        """Return a path to a file that only processes with the engine's privileges can follow."""
+        ...
+
+    def write(self, name: str, data: bytes, permissions: Permissions) -> None:
+        """Create a file."""
+        ...
+
+    async def listen(self, name: str, permissions: Permissions) -> trio.socket.SocketType:
+        """Create a listening Unix socket, which the caller closes."""
+        ...
+
+
 class BuildTrees(Protocol):
     """A method that fails or is cancelled while making a part leaves nothing of it."""
 
@@ -113,17 +143,8 @@ class BuildTrees(Protocol):
         """Of the file system that holds everything."""
         ...
 
-    async def add_secret_file(self, part: Part, name: str, data: bytes, *, uid: int, gid: int, mode: int) -> str:
-        """Create a file that exists only in memory, for a secret of a step's process, and return its path.
-        `remove_secret_files` removes it."""
-        ...
-
-    def secret_directory(self, part: Part) -> str:
-        """Return the path of the directory for these files. It exists after the first `add_secret_file`."""
-        ...
-
-    async def remove_secret_files(self, part: Part) -> None:
-        """Remove the files that were added for a part. No error if there are none."""
+    def secret_directory(self) -> AbstractContextManager[SecretDirectory]:
+        """Create a directory for the secrets of one process, which exists during the block."""
         ...
 
     async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:

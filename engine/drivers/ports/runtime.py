@@ -74,6 +74,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     log: LogSpec
     runtime: str = "native"
     netns_fd: int = -1
+    sources_fd: int = -1
+    """A detached mount, or -1. Bind mounts of `spec` with `from_sources` take their `subpath` from it instead of from a
+    path of the host. Only the native runtime supports it, and a mount serves one start."""
     checkpoint: str = ""
     """The folder from which an OCI runtime restores the processes, or ""."""
 

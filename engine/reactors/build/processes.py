@@ -59,6 +59,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     network: str
     rootfs: RootFilesystem
     mounts: tuple[Mapping[str, Any], ...] = ()
+    sources_fd: int = -1
+    """See `Launch.sources_fd`."""
     extra_hosts: tuple[str, ...] = ()
     host: HostConfig = HostConfig()
     talk: Callable[[ByteStream], Awaitable[None]] | None = None
@@ -116,6 +118,7 @@ class StepProcesses:
                     stdio=Stdio(open_stdin=run.talk is not None, stdin_once=run.talk is not None),
                     log=LogSpec(driver="none"),
                     netns_fd=netns_fd,
+                    sources_fd=run.sources_fd,
                 )
                 return await run_attached(
                     self._ports.streams,

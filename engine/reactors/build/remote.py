@@ -13,13 +13,11 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from urllib.parse import unquote, urlsplit
 
-import trio
-
 from engine.aggregates.decider import Reason, Rejected
 from engine.build.graph import Vertex, digest_of
 from engine.build.messages import NS
 from engine.build.operations import NONE, Copy, FileAction, Source
-from engine.drivers.ports.build_trees import BuildTrees, NewFile
+from engine.drivers.ports.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.ports.registry import Registry, WebContent, WebRequest
 from engine.drivers.ports.repositories import Checkout, Repositories, Repository
 from engine.entropy import Entropy
@@ -127,7 +125,7 @@ class RemoteSources:
         )
         part = build.temporary_part(self._entropy.hex_id())
         authorization = await self._authorization(build, url, attributes)
-        async with self._agent(build, attributes.get("git.mountsshsock", ""), part) as agent:
+        async with self._agent(build, attributes.get("git.mountsshsock", "")) as agent:
             repository = Repository(url=url, authorization=authorization, agent=agent)
             async with self._trees.filling(part) as directory:
                 commit = await self._repositories.check_out(repository, wanted, directory)
@@ -160,18 +158,15 @@ class RemoteSources:
         return ""
 
     @asynccontextmanager
-    async def _agent(self, build: Build, agent_id: str, part: str) -> AsyncIterator[str]:
+    async def _agent(self, build: Build, agent_id: str) -> AsyncIterator[str]:
         """Yield the path of a socket for the client's ssh agent; "" if there is none."""
         if not agent_id or not await self._sessions.has_agent(build, agent_id):
             yield ""
             return
-        path = f"{self._trees.secret_directory(part)}/agent"
-        try:
-            async with self._sessions.forwarding(build, agent_id, path, uid=0, gid=0, mode=0o600):
-                yield path
-        finally:
-            with trio.CancelScope(shield=True):
-                await self._trees.remove_secret_files(part)
+        with self._trees.secret_directory() as secrets:
+            listener = await secrets.listen("agent", Permissions())
+            async with self._sessions.forwarding(build, agent_id, listener):
+                yield secrets.path("agent")
 
 
 def _file_name(path: str) -> str:

@@ -7,7 +7,6 @@ and the calls. Source: moby/buildkit session/.
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TypeVar
@@ -207,16 +206,10 @@ class Sessions:
             return False
 
     @asynccontextmanager
-    async def forwarding(
-        self, build: Build, agent_id: str, path: str, *, uid: int, gid: int, mode: int
-    ) -> AsyncIterator[None]:
-        """Provide a socket at a path for the client's ssh agent during the block."""
-        session = await self.get(build.session)
-        with trio.socket.socket(trio.socket.AF_UNIX) as listening:
-            await listening.bind(path)
-            os.chown(path, uid, gid)
-            os.chmod(path, mode)
-            listening.listen()
+    async def forwarding(self, build: Build, agent_id: str, listening: trio.socket.SocketType) -> AsyncIterator[None]:
+        """Forward the connections of a socket to the client's ssh agent during the block, and then close it."""
+        with listening:
+            session = await self.get(build.session)
             async with trio.open_nursery() as nursery:
                 accepting = trio.CancelScope()
 

@@ -41,7 +41,7 @@ from engine.build.operations import (
     Sharing,
 )
 from engine.config.builder import BuilderConfig
-from engine.drivers.ports.build_trees import BuildTrees, Tree, is_layer
+from engine.drivers.ports.build_trees import BuildTrees, Permissions, SecretDirectory, Tree, is_layer
 from engine.drivers.ports.runtime import Exit
 from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
@@ -53,6 +53,7 @@ from engine.reactors.tasks import Turns
 
 SHM_BYTES = 64 << 20
 HOST_NETWORK, INSECURE = "network.host", "security.insecure"
+_CLIENT_MOUNTS = (MountType.SECRET, MountType.SSH)
 
 
 class Restore(msgspec.Struct, frozen=True):
@@ -77,9 +78,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
 
 def needs_its_client(operation: object) -> bool:
     """Whether a step uses secrets or ssh agents."""
-    kinds = (MountType.SECRET, MountType.SSH)
     return isinstance(operation, Exec) and any(
-        (*operation.secret_env, *(one.type in kinds for one in operation.mounts))
+        (*operation.secret_env, *(one.type in _CLIENT_MOUNTS for one in operation.mounts))
     )
 
 
@@ -162,11 +162,12 @@ class Steps:
         outputs: dict[int, Tree] = {root.output: (*below, part)}
         rootfs = await self._trees.begin(part, below)
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(self._remove_secrets, part)
             await stack.enter_async_context(self.caches.locked(operation.mounts))
-            mounts = [
-                await self._mount(mount, task, part, outputs, stack) for mount in operation.mounts if mount is not root
-            ]
+            secrets = None
+            if any(mount.type in _CLIENT_MOUNTS for mount in operation.mounts):
+                secrets = stack.enter_context(self._trees.secret_directory())
+            others = (mount for mount in operation.mounts if mount is not root)
+            mounts = [await self._mount(mount, task, secrets, outputs, stack) for mount in others]
             run = Run(
                 step_id=part,
                 args=process.args,
@@ -177,14 +178,11 @@ class Steps:
                 network=network_of(operation, task.network),
                 rootfs=rootfs,
                 mounts=tuple(mount for mount in mounts if mount is not None),
+                sources_fd=secrets.fd if secrets else -1,
                 extra_hosts=tuple(f"{each.host}:{each.ip}" for each in process.extra_hosts),
                 host=_host_config(process, operation, root, task.resources),
             )
             return outputs, await self._processes.run(run, on_output)
-
-    async def _remove_secrets(self, part: str) -> None:
-        with trio.CancelScope(shield=True):
-            await self._trees.remove_secret_files(part)
 
     async def _secret_variables(self, operation: Exec, task: Task) -> tuple[str, ...]:
         found = []
@@ -197,18 +195,20 @@ class Steps:
         return tuple(found)
 
     async def _mount(
-        self, mount: Mount, task: Task, part: str, outputs: dict[int, Tree], stack: AsyncExitStack
+        self, mount: Mount, task: Task, secrets: SecretDirectory | None, outputs: dict[int, Tree], stack: AsyncExitStack
     ) -> Mapping[str, Any] | None:
-        """Return an entry of the process's spec; None for an optional mount that is missing. part: of the process."""
+        """Return an entry of the process's spec; None for an optional mount that is missing."""
         match mount.type:
             case MountType.TMPFS:
                 size = [f"size={mount.tmpfs.size}"] if mount.tmpfs is not None and mount.tmpfs.size else []
                 options = ["nosuid", "nodev", "noexec", *(["ro"] if mount.readonly else []), *size]
                 return {"destination": mount.dest, "type": "tmpfs", "source": "tmpfs", "options": options}
             case MountType.SECRET:
-                return await self._secret(mount, task, part)
+                assert secrets is not None
+                return await self._secret(mount, task, secrets)
             case MountType.SSH:
-                return await self._agent(mount, task, part, stack)
+                assert secrets is not None
+                return await self._agent(mount, task, secrets, stack)
             case MountType.CACHE:
                 path = await stack.enter_async_context(self.caches.taken(mount, _tree(task.inputs, mount.input)))
                 return _bound(mount, path)
@@ -232,7 +232,7 @@ class Steps:
             outputs[mount.output] = (*below, written)
         return {**entry, "lowers": list(rootfs.lowers), "upper": rootfs.upper, "work": rootfs.work}
 
-    async def _secret(self, mount: Mount, task: Task, part: str) -> Mapping[str, Any] | None:
+    async def _secret(self, mount: Mount, task: Task, secrets: SecretDirectory) -> Mapping[str, Any] | None:
         """Return a file in memory, which is never in a layer."""
         asked = mount.secret or SecretOptions()
         data = await self._sessions.secret(task.build, asked.id)
@@ -240,26 +240,23 @@ class Steps:
             if asked.optional:
                 return None
             raise Rejected(Reason.NOT_FOUND, f"secret {asked.id}: not found")
-        name = hashlib.sha256(mount.dest.encode()).hexdigest()[:16]
-        path = await self._trees.add_secret_file(
-            part, name, data, uid=asked.uid, gid=asked.gid, mode=asked.mode & 0o777
-        )
-        return bind_mount(path, mount.dest, readonly=True)
+        name = _secret_name(mount)
+        secrets.write(name, data, _permissions(asked))
+        return _from_sources(name, mount.dest, readonly=True)
 
-    async def _agent(self, mount: Mount, task: Task, part: str, stack: AsyncExitStack) -> Mapping[str, Any] | None:
+    async def _agent(
+        self, mount: Mount, task: Task, secrets: SecretDirectory, stack: AsyncExitStack
+    ) -> Mapping[str, Any] | None:
         """Return a socket for the client's ssh agent."""
         asked = mount.ssh or SecretOptions()
         if not await self._sessions.has_agent(task.build, asked.id):
             if asked.optional:
                 return None
             raise Rejected(Reason.NOT_FOUND, f'no SSH key "{asked.id}" forwarded from the client')
-        name = hashlib.sha256(mount.dest.encode()).hexdigest()[:16]
-        path = f"{self._trees.secret_directory(part)}/{name}"
-        forwarding = self._sessions.forwarding(
-            task.build, asked.id, path, uid=asked.uid, gid=asked.gid, mode=asked.mode & 0o777
-        )
-        await stack.enter_async_context(forwarding)
-        return _bound(mount, path)
+        name = _secret_name(mount)
+        listener = await secrets.listen(name, _permissions(asked))
+        await stack.enter_async_context(self._sessions.forwarding(task.build, asked.id, listener))
+        return _from_sources(name, mount.dest, readonly=mount.readonly)
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
@@ -345,6 +342,19 @@ def cleared_caches(graph: Graph) -> frozenset[str]:
         for mount in vertex.operation.mounts
         if mount.type == MountType.CACHE
     )
+
+
+def _secret_name(mount: Mount) -> str:
+    return hashlib.sha256(mount.dest.encode()).hexdigest()[:16]
+
+
+def _permissions(options: SecretOptions) -> Permissions:
+    return Permissions(uid=options.uid, gid=options.gid, mode=options.mode & 0o777)
+
+
+def _from_sources(name: str, destination: str, *, readonly: bool) -> dict[str, object]:
+    """Return an entry of an OCI spec for a file in `Run.sources_fd`."""
+    return {**bind_mount("secret", destination, readonly=readonly), "subpath": name, "from_sources": True}
 
 
 def _bound(mount: Mount, source: str) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import json
 import tarfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from typing import NoReturn
 
 import trio
 
@@ -79,14 +80,8 @@ class SimulatedBuildTrees(Port):
     async def disk(self) -> Disk:
         return Disk(total=1 << 40, free=1 << 39)
 
-    async def add_secret_file(self, part: Part, name: str, data: bytes, *, uid: int, gid: int, mode: int) -> str:
-        return f"{self.secret_directory(part)}/{name}"
-
-    def secret_directory(self, part: Part) -> str:
-        return f"/memory/{part}"
-
-    async def remove_secret_files(self, part: Part) -> None:
-        await trio.lowlevel.checkpoint()
+    def secret_directory(self) -> NoReturn:
+        raise PortError("build", "simulated builds have no session, and so no secrets")
 
     async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
         body = b"".join([chunk async for chunk in chunks])

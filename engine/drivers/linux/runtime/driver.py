@@ -235,6 +235,9 @@ class LinuxRuntime:
     async def _start(self, launch: Launch, gate_fd: int = -1) -> int:
         if launch.runtime == "native":
             verb = "start" if gate_fd < 0 else "start_gated"
+            if launch.sources_fd >= 0:
+                assert gate_fd < 0, "the steps of builds have no prerequisite"
+                verb = "start_with_sources"
             prefix = START_PREFIX + "error during container init: "
             spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
             compiled = self._compile(spec_filter) if spec_filter else Filter()
@@ -247,7 +250,7 @@ class LinuxRuntime:
             prepared = plan.foreign_plan(launch, self.facts, real, self._log_drivers)
         path = (launch.spec.get("linux") or {}).get("cgroupsPath") or f"/docker/{launch.container_id}"
         self._groups.learn({launch.container_id: plan.cgroup_path(path)})
-        fds = tuple(fd for fd in (gate_fd, launch.netns_fd) if fd >= 0)
+        fds = tuple(fd for fd in (gate_fd, launch.sources_fd, launch.netns_fd) if fd >= 0)
         log = prepared["stdio"]["log"]
         if log["driver"] == "shipped":
             log["server"]["folder"] = self._exec_root

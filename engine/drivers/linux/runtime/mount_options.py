@@ -95,5 +95,6 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         "lowers": list(mount.get("lowers", ())),
         "upper": mount.get("upper", ""),
         "work": mount.get("work", ""),
+        "from_sources": mount.get("from_sources", False),
         "shifted": mount.get("shifted", False),
     }

@@ -10,15 +10,12 @@ from __future__ import annotations
 import base64
 import contextlib
 import errno
-import glob
 import hashlib
 import io
 import json
 import os
-import shutil
 import stat
 import subprocess
-import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -42,16 +39,15 @@ from engine.drivers.linux.storage.measuring import as_data, tree_sizes
 from engine.drivers.linux.storage.part_durability import names_in, recover_parts, settle_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.rootfs import make_init_layer
+from engine.drivers.linux.storage.secret_directory import open_secret_directory
 from engine.drivers.linux.storage.stubs import remove_stubs
 from engine.drivers.linux.storage.trees import IMPLIED, LAYER_ROOT_MODE
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
+from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, SecretDirectory, Tree
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
 from engine.errors import Fault, PortError
 
-MEMORY = "/dev/shm"
-"""A file system without a disk, which every host has."""
 _LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "exact-size"
 
 
@@ -77,11 +73,8 @@ class LinuxBuildTrees:
         self._whole = whole
         self._tasks = trio.CapacityLimiter(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
-        own = hashlib.sha256(os.path.abspath(places.data_root).encode()).hexdigest()[:16]
         self._unlisted: set[str] = set()
         """Parts that will never be a step's."""
-        self._secrets_prefix = f"ishmael-{own}-"
-        self._secret_directories: dict[Part, str] = {}
 
     async def begin(self, part: Part, below: Tree, *, bare: bool = False) -> RootFilesystem:
         lowers = self.directories(below)
@@ -176,25 +169,8 @@ class LinuxBuildTrees:
                     raise
                 self._places.discard(self._places.built(making))
 
-    async def add_secret_file(self, part: Part, name: str, data: bytes, *, uid: int, gid: int, mode: int) -> str:
-        with as_port_error("add a secret file"):
-            path = f"{self.secret_directory(part)}/{name}"
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-                file.write(data)
-                os.fchown(file.fileno(), uid, gid)
-                os.fchmod(file.fileno(), mode)
-        return path
-
-    def secret_directory(self, part: Part) -> str:
-        """A new one with a random name, because every user may create names in MEMORY."""
-        if part not in self._secret_directories:
-            with as_port_error("add a secret file"):
-                self._secret_directories[part] = tempfile.mkdtemp(prefix=self._secrets_prefix, dir=MEMORY)
-        return self._secret_directories[part]
-
-    async def remove_secret_files(self, part: Part) -> None:
-        if part in self._secret_directories:
-            shutil.rmtree(self._secret_directories.pop(part), ignore_errors=True)
+    def secret_directory(self) -> contextlib.AbstractContextManager[SecretDirectory]:
+        return open_secret_directory()
 
     async def edit(
         self, part: Part, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
@@ -387,10 +363,6 @@ class LinuxBuildTrees:
         return await tree_sizes(self._workers, {part: f"{self._places.built(part)}/diff" for part in parts})
 
     async def recover(self) -> tuple[Part, ...]:
-        for path in glob.glob(f"{MEMORY}/{self._secrets_prefix}*"):
-            with contextlib.suppress(OSError):
-                if os.lstat(path).st_uid == os.geteuid():
-                    shutil.rmtree(path)
         with as_port_error("recover builds"):
             await trio.to_thread.run_sync(recover_parts, self._places, limiter=self._limiter)
         return await self.parts()

@@ -304,12 +304,18 @@ def _build_tree(plan: ContainerPlan, mountpoint: bytes, owner: int = -1) -> None
     k.mount(None, b"/", None, propagation)
     if shared:
         rootfs.make_parent_private(mountpoint)
+    sources = plan.get("sources", -1)
+    if sources >= 0:
+        # Only attached mounts can be copied. The overlay hides this one, and it goes with the host's tree.
+        rootfs.attach(sources, mountpoint)
     layers = plan["rootfs"] if owner < 0 else rootfs.shift_layers(plan["rootfs"], mountpoint, owner)
     rootfs.mount_overlay(layers, mountpoint)
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for entry in plan["mounts"]:
         is_borrowed = entry["type"] == "mqueue" and not plan["clone_flags"] & k.CLONE_NEWIPC
-        rootfs.mount_one(root_fd, entry, owner, "" if is_borrowed else layers.get("label", ""))
+        rootfs.mount_one(root_fd, entry, owner, "" if is_borrowed else layers.get("label", ""), sources)
+    if sources >= 0:
+        os.close(sources)
     if plan["devices"] is not None:
         rootfs.make_devices(root_fd, plan["devices"])
     # Created before the root becomes read-only

@@ -30,7 +30,7 @@ def fork_container(
     longer exists, or if the clone is refused."""
     with Report() as report:
         if plan["user_namespace"] is None:
-            kept = {netns_fd, plan.get("gate", -1), *(fd for fd, _ in joins)}
+            kept = {netns_fd, plan.get("gate", -1), plan.get("sources", -1), *(fd for fd, _ in joins)}
             pids = [_clone(plan["clone_flags"], plan["cgroup"]["into"])]
             _go_on(pids[0], "container", (plan, netns_fd, joins), stdio, settings, kept, report, anew=plan["traced"])
         else:
@@ -88,7 +88,7 @@ def _fork_remapped(
             if builder == 0:
                 near.close()
                 none = Stdio(-1, -1, -1)
-                kept = {target, owner, far.fileno()}
+                kept = {target, owner, far.fileno(), plan.get("sources", -1)}
                 child.guard(ends, none, settings, kept, lambda _: child.build(plan, settings, pid, target, owner, far))
         finally:
             os.close(target)

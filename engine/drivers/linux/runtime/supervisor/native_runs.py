@@ -85,6 +85,8 @@ class NativeRuns:
             netns = process.take_descriptors(fds)
             if "gate" in plan:
                 plan["gate"] = process.hold(os.dup(plan["gate"]))
+            if "sources" in plan:
+                plan["sources"] = process.hold(os.dup(plan["sources"]))
             # Joining a pid namespace affects only children of the process; see child.py.
             paths = (*plan["joins"], (plan["pid_namespace"], k.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]

@@ -66,6 +66,7 @@ class MountPlan(TypedDict):
     lowers: list[str]
     upper: str
     work: str
+    from_sources: NotRequired[bool]
     shifted: NotRequired[bool]
     unified: NotRequired[bool]
     namespaced: NotRequired[bool]
@@ -139,7 +140,8 @@ class StreamPlan(TypedDict):
 
 
 class ContainerPlan(TypedDict):
-    """The start of a container's first process. `traced` and `gate` (a descriptor) are set by the supervisor."""
+    """The start of a container's first process. The supervisor sets `traced` and the descriptors `gate` and
+    `sources`."""
 
     container_id: str
     exec_id: str
@@ -170,6 +172,7 @@ class ContainerPlan(TypedDict):
     stdio: StdioPlan
     traced: NotRequired[bool]
     gate: NotRequired[int]
+    sources: NotRequired[int]
 
 
 class ForeignPlan(TypedDict):

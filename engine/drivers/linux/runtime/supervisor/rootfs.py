@@ -73,10 +73,15 @@ def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
         os.chdir(common)
         k.mount(b"overlay", target, b"overlay", 0, overlay_text(relative, layer))
         return
-    target_fd = os.open(target, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    k.move_mount(tree, target_fd)
-    os.close(target_fd)
+    attach(tree, target)
     os.close(tree)
+
+
+def attach(tree: int, directory: bytes) -> None:
+    """Mount a detached tree on a directory."""
+    target = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    k.move_mount(tree, target)
+    os.close(target)
 
 
 def overlay_text(lowers: list[bytes], layer: RootfsPlan) -> bytes:
@@ -118,9 +123,7 @@ def shift_layers(layer: RootfsPlan, place: bytes, user_namespace: int) -> Rootfs
     common = os.path.commonpath(folders)
     tree = k.open_tree(os.fsencode(common), recursive=False)
     k.shift_owners(tree, user_namespace, recursive=False)
-    target = os.open(place, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    k.move_mount(tree, target)
-    os.close(target)
+    attach(tree, place)
     os.close(tree)
 
     def moved(path: str) -> str:
@@ -203,14 +206,19 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o755, dir_fd=parent))
 
 
-def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: str = "") -> None:
+def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: str = "", sources: int = -1) -> None:
     """user_namespace: maps the owners of an entry that is `shifted`, like those of the root. label: SELinux's for new
-    file systems."""
+    file systems. sources: the mount in which an entry with `from_sources` has its subpath."""
     destination = os.fsencode(entry["destination"])
     try:
         if entry["type"] == "bind":
             is_shifted = user_namespace >= 0 and entry.get("shifted")
-            tree = _shifted_tree(root_fd, entry, user_namespace) if is_shifted else _tree(root_fd, entry)
+            if entry.get("from_sources"):
+                tree = _clone_beneath(sources, os.fsencode(entry["subpath"]), recursive=False)
+                if is_shifted:
+                    k.shift_owners(tree, user_namespace, recursive=False)
+            else:
+                tree = _shifted_tree(root_fd, entry, user_namespace) if is_shifted else _tree(root_fd, entry)
             _bind(root_fd, entry, destination, tree)
         elif entry["type"] == "cgroup":
             _cgroup(root_fd, entry, destination)

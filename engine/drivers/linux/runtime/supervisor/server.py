@@ -150,6 +150,11 @@ class Supervisor:
         plan["gate"] = fds[0]
         return self._do_start(caller, fds[1:], plan=plan)
 
+    def _do_start_with_sources(self, caller: tuple[Connection, int], fds: list[int], *, plan: ContainerPlan) -> object:
+        """Like `start`, but the first descriptor is a detached mount with the sources of some bind mounts."""
+        plan["sources"] = fds[0]
+        return self._do_start(caller, fds[1:], plan=plan)
+
     def _start(self, caller: tuple[Connection, int], fds: list[int], plan: ContainerPlan) -> object:
         container, run = plan["container_id"], plan["run"]
         known = self._table.find(container)
