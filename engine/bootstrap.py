@@ -363,10 +363,7 @@ def _swarm_drivers(
     from engine.drivers.linux.volume.csi import CsiStorage
     from engine.drivers.ports.swarm import SwarmDrivers
 
-    engine_id = roots.engine_id(config.data_root, SystemEntropy())
-    return SwarmDrivers(
-        networking.overlays(), LinuxMemoryFiles(config.exec_root, engine_id, id_map), CsiStorage(plugins)
-    )
+    return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, id_map), CsiStorage(plugins))
 
 
 def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:

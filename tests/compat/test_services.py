@@ -194,6 +194,8 @@ def test_options_templates_secrets_and_configs_reach_the_container(node: Engine)
     assert "hush" not in node.out("cp", f"{container(task)}:/run", "-") + node.out(
         "cp", f"{container(task)}:/etc/ini", "-"
     )
+    shared_memory = node.cli("run", "--rm", "--ipc=host", "busybox", "grep", "-rs", "hush", "/dev/shm", check=False)
+    assert shared_memory.stdout == ""
     assert "ini" not in node.out("run", "--rm", "--volumes-from", container(task), "busybox", "ls", "/etc").split()
     assert "in use by the following service: all" in node.cli("secret", "rm", "key", check=False).stderr
 

@@ -184,9 +184,12 @@ def _cgroups(world: World, known: set[str]) -> Iterator[str]:
 
 
 def _mounts(engine: Engine, world: World) -> Iterator[str]:
-    """Volumes may be mounted while a running container uses them; nothing else may be mounted."""
+    """Volumes may be mounted while a running container uses them, and the files of tasks while there are any;
+    nothing else may be mounted."""
     used = {point.name for state in _alive(world).values() for point in state.mounts if point.type == "volume"}
     allowed = {f"{engine.data_root}/volumes/{name}/_data" for name in used}
+    if _names(engine.exec_root / "tasks"):
+        allowed.add(f"{engine.exec_root}/tasks")
     pids = {os.getpid(), *engine.supervisors()}
     if engine.process is not None:
         pids.add(engine.process.pid)

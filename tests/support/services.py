@@ -8,7 +8,6 @@ import re
 import socket
 import subprocess
 import time
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -86,14 +85,10 @@ def ask(namespace: str, address: str, port: int, path: str = "/") -> list[str]:
 def leftovers(engine: Engine) -> list[str]:
     """Return the containers, devices, rules and files of services on a node."""
     kernel = engine.in_namespace("sh", "-c", "ip -br link; ip rule; ip -6 rule; ip -6 route; nft list tables").stdout
-    folders = (
-        engine.exec_root / "tasks",
-        Path("/dev/shm", f"ishmael-tasks-{(engine.data_root / 'engine-id').read_text().strip()}"),
-    )
     return [
         *(row["Names"][0] for row in engine.json("/containers/json?all=1")),
         *re.findall(r"^(?:vx|ob|wg)-\w+|^fd5c:\S+|lookup 4789|ishmael_\w+", kernel, re.MULTILINE),
-        *(str(folder) for folder in folders if folder.exists()),
+        *map(str, engine.exec_root.glob("tasks")),
     ]
 
 
