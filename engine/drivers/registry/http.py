@@ -2,6 +2,8 @@
 
 Redirects are followed here and not by httpx, for two reasons: a registry redirects readers of blobs to storage hosts,
 which must not receive its Authorization header; and only reads may be redirected.
+
+The requests of all users share these clients, so a client remembers nothing that a server sends: no cookies.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from http.cookiejar import CookieJar
 from typing import NamedTuple
 
 import httpx
@@ -23,6 +26,13 @@ _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 SILENCE_S = 60.0
 """A read without data for this long counts as broken and is repeated (moby waits without limit)."""
 _CONNECT_S = 30.0
+
+
+class _NoCookies(CookieJar):
+    """A jar that stays empty. A session cookie would give one user's access to everybody else."""
+
+    def extract_cookies(self, response: object, request: object) -> None:
+        """Ignore `Set-Cookie` without parsing it."""
 
 
 class _Client(NamedTuple):
@@ -105,6 +115,7 @@ class Transport:
             transport=HttpTransport(tls_context(self.policy, host, verify=verify)),
             timeout=self._timeout,
             headers={"User-Agent": self.policy.user_agent, "Accept-Encoding": "identity"},
+            cookies=_NoCookies(),
             follow_redirects=False,
         )
         if known is not None:
