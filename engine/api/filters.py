@@ -13,7 +13,7 @@ from functools import lru_cache
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import patterns
+from engine.aggregates.values import patterns, regexp
 
 VALUES_MAX = 1024
 """Of one request. Each value is compared with each object, on the event loop."""
@@ -99,7 +99,7 @@ def _matcher(values: tuple[str, ...]) -> Callable[[str], bool]:
     texts = [value for value in values if not _PLAIN.fullmatch(value)]
     try:
         compiled = patterns.all_compiled(texts, skip_invalid=True).values()  # those match nothing, as in moby
-    except patterns.TooLargeError as error:
+    except regexp.PatternTooLargeError as error:
         raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
     return lambda text: any(map(text.__contains__, words)) or any(pattern.search(text) for pattern in compiled)
 

@@ -7,7 +7,8 @@ import urllib.parse
 from collections.abc import Mapping
 
 from engine.aggregates.values import go_values as go
-from engine.aggregates.values.patterns import Pattern, compiled
+from engine.aggregates.values.patterns import compiled
+from engine.aggregates.values.regexp import Pattern
 
 Options = Mapping[str, str]
 _DATETIME, _MULTILINE, _EMF = "awslogs-datetime-format", "awslogs-multiline-pattern", "json/emf"

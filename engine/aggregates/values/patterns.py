@@ -1,77 +1,56 @@
-"""Regular expressions from users, with Go's syntax and in linear time.
+"""Limits for the regular expressions that clients write.
 
-RE2 has both. Python's own engine backtracks: an expression of thirty characters could block the engine for years. RE2
-is imported at the first use, because most engines never need it (10 ms, 3 MB).
+RE2 matches in a time that is linear in the text, but also in the size of the expression. Both are limited here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Protocol
+from collections.abc import Sequence
+
+from engine.aggregates.values.regexp import Pattern, PatternError, PatternTooLargeError
 
 PROGRAM_BYTES_MAX = 128 << 10
 """About 10,000 instructions. RE2 holds the interpreter while it compiles, for a time that can grow with the square of
 their number. It also keeps its last 128 programs."""
 PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 10_000
 """For all expressions of one request: their number, their characters, and the size of their programs."""
-
-
-class TooLargeError(ValueError):
-    """Valid expressions that exceed a limit."""
-
-
-class Match(Protocol):
-    """The span of a match."""
-
-    def start(self) -> int: ...
-
-    def end(self) -> int: ...
-
-
-class Pattern(Protocol):
-    """A compiled expression. Returns None if there is no match."""
-
-    @property
-    def programsize(self) -> int:
-        """The number of its instructions."""
-        ...
-
-    def search(self, text: str) -> Match | None: ...
-
-    def fullmatch(self, text: str) -> Match | None: ...
-
-    def finditer(self, text: str) -> Iterator[Match]: ...
+_SURROGATE = Pattern(r"[\x{d800}-\x{dfff}]")
 
 
 def compiled(text: str) -> Pattern:
-    """Raises ValueError in Go's words if the text is not a valid expression, or TooLargeError."""
-    import re2
+    """Compile a client's expression.
 
-    options = re2.Options()
-    options.log_errors, options.max_mem = False, PROGRAM_BYTES_MAX
-    try:
-        pattern: Pattern = re2.compile(text, options)
-    except re2.error as error:
-        words = error.args[0].decode(errors="replace")
-        kind = TooLargeError if words.startswith("pattern too large") else ValueError
-        raise kind(f"error parsing regexp: {words}") from error
-    return pattern
+    Raises:
+        PatternError: It is invalid or too large.
+    """
+    if len(text) > PATTERNS_LENGTH_MAX:  # Parsing comes before RE2's own limit, and `\pL` alone takes 20 KB.
+        raise PatternTooLargeError("error parsing regexp: pattern too large - compile failed")
+    if _SURROGATE.search(text):
+        raise PatternError("error parsing regexp: invalid UTF-8")
+    if r"\C" in text.replace("\\\\", ""):  # RE2 would match one byte of a character. Go refuses it, too.
+        raise PatternError(r"error parsing regexp: invalid escape sequence: \C")
+    return Pattern(text, PROGRAM_BYTES_MAX)
 
 
 def all_compiled(texts: Sequence[str], *, skip_invalid: bool = False) -> dict[str, Pattern]:
-    """Compile the expressions of one request. Raises as `compiled`, and TooLargeError if they are too much together."""
-    too_much = TooLargeError("too many or too large regular expressions")
+    """Compile the expressions of one request.
+
+    Raises:
+        PatternTooLargeError: They are too many or too large together.
+        PatternError: One is invalid, unless `skip_invalid` is set.
+    """
+    too_much = PatternTooLargeError("too many or too large regular expressions")
     if len(texts) > PATTERNS_MAX or sum(map(len, texts)) > PATTERNS_LENGTH_MAX:
         raise too_much
-    found: dict[str, Pattern] = {}
+    patterns: dict[str, Pattern] = {}
     for text in texts:
         try:
-            found[text] = compiled(text)
-        except TooLargeError as error:
+            patterns[text] = compiled(text)
+        except PatternTooLargeError as error:
             raise too_much from error
-        except ValueError:
+        except PatternError:
             if not skip_invalid:
                 raise
-        if sum(each.programsize for each in found.values()) > INSTRUCTIONS_MAX:
+        if sum(pattern.instructions for pattern in patterns.values()) > INSTRUCTIONS_MAX:
             raise too_much
-    return found
+    return patterns

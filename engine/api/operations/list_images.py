@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import ImageState, ImageStatus
 from engine.aggregates.values.manifest import descriptor
-from engine.aggregates.values.patterns import Pattern, compiled
+from engine.aggregates.values.patterns import compiled
 from engine.aggregates.values.reference import parse
+from engine.aggregates.values.regexp import Pattern
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.versions import ApiVersion

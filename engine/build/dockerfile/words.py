@@ -16,7 +16,8 @@ from functools import lru_cache
 
 import msgspec
 
-from engine.aggregates.values.patterns import Pattern, compiled
+from engine.aggregates.values.patterns import compiled
+from engine.aggregates.values.regexp import Pattern
 from engine.build.dockerfile.errors import Fault
 from engine.build.dockerfile.text import SPACES, quoted
 
@@ -350,8 +351,6 @@ def _substituted(value: str, pattern: str, replacement: str, every: bool) -> str
     parts: list[str] = []
     position, length = 0, len(value)
     for match in expression.finditer(value):
-        if match.start() == match.end() == position and parts:
-            continue  # an empty match directly after another does not count
         parts += (value[position : match.start()], replacement)
         position = match.end()
         length += len(replacement)

@@ -11,20 +11,21 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import re
 from collections.abc import Awaitable, Callable, Mapping
 
 import httpx
 import msgspec
 import trio
 
+from engine.aggregates.values import regexp
 from engine.drivers.ports.registry import Credentials
 from engine.errors import Fault, PortError
 
 CLIENT_ID = "docker"
 _EXPIRES_S_DEFAULT, _EXPIRES_S_MAX = 60, 86_400
 _EXPIRES_EARLY_S = 10
-_PARAMETER = re.compile(r'([a-zA-Z0-9_-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
+CHALLENGES_LENGTH_MAX = 16 << 10
+_PARAMETER = regexp.compile(r'([a-zA-Z0-9_-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 
 Send = Callable[..., Awaitable[tuple[httpx.Response, bytes]]]
 """send(method, url, *, headers, data) -> the response and its body (with a size limit)"""
@@ -50,11 +51,18 @@ class TokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def challenges(response: httpx.Response) -> tuple[Challenge, ...]:
-    """Return the challenges of a response. Registries send each in a header of its own."""
+    """Return the challenges of a response. Registries send each in a header of its own.
+
+    Raises:
+        PortError: The headers are too long.
+    """
+    headers = response.headers.get_list("www-authenticate")
+    if sum(map(len, headers)) > CHALLENGES_LENGTH_MAX:
+        raise PortError("registry", f"the registry's WWW-Authenticate is longer than {CHALLENGES_LENGTH_MAX} bytes")
     found = []
-    for header in response.headers.get_list("www-authenticate"):
+    for header in headers:
         scheme, _, rest = header.strip().partition(" ")
-        parameters = {match[1].lower(): match[2] or match[3] or "" for match in _PARAMETER.finditer(rest)}
+        parameters = {match[1].lower(): match[2] or match[3] for match in _PARAMETER.finditer(rest)}
         found.append(Challenge(scheme=scheme.lower(), parameters=parameters))
     return tuple(found)
 
