@@ -112,6 +112,12 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
         assert await names(reference=["alp*"]) == ["alpine:3.20"]
         assert await names(reference=["*:latest"]) == ["busybox:latest"]
         assert await names(reference=["alpine:3.2?"]) == ["alpine:3.20"]
+        assert await names(reference=["[a-b]usybox", *(f"image{number}" for number in range(500))]) == [
+            "busybox:latest"
+        ]
+        for globs in (["[" * 20_000], ["*" * 3000], [f"{number}*" for number in range(500)]):
+            status, error = await engine.ask("GET", f"/images/json?{query(reference=globs)}")
+            assert (status, error["message"]) == (400, "invalid filter 'reference': too many or too large patterns")
         assert await names(label=["tier=base"]) == ["alpine:3.20"]
         assert await names(**{"label!": ["tier"]}) == ["busybox:latest"]
         assert await names(dangling=["true"]) == []

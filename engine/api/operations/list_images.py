@@ -5,18 +5,17 @@ Source: moby daemon/images/images.go for the filters, daemon/containerd/image_li
 
 from __future__ import annotations
 
-import re
 from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import ImageState, ImageStatus
+from engine.aggregates.values import patterns, regexp
 from engine.aggregates.values.manifest import descriptor
-from engine.aggregates.values.patterns import compiled
 from engine.aggregates.values.reference import parse
-from engine.aggregates.values.regexp import Pattern
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.versions import ApiVersion
@@ -27,6 +26,8 @@ from engine.api.shapes import images as shapes
 from engine.api.timestamps import timestamp_ns
 
 LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "reference", "until"})
+_WILDCARDS = frozenset("*?[\\")
+_GLOB_PART = regexp.compile(r"(?s)\\.|\[[^\]]*\]?|.")
 
 
 async def summary_of(
@@ -95,12 +96,12 @@ def filtered(context: ApiContext, filters: Filters, *, every: bool) -> list[Imag
         and (before is None or state.created_at < before)
         and (since is None or state.created_at > since)
         and prune_label_match(filters, state.labels)
-        and ("reference" not in filters or _named(_narrowed(filters, state)))
         and (dangling is None or dangling == (not state.references and not context.views.images.is_part(state)))
         and (every or _named(state) or not (state.image_id in parents or context.views.images.is_part(state)))
     ]
     if "reference" in filters:
-        found = [_narrowed(filters, state) for state in found]
+        matches = _reference_matcher(filters.get("reference"))
+        found = [narrowed for state in found if _named(narrowed := _narrowed(state, matches))]
     return sorted(found, key=lambda state: (state.created_at, state.added_at), reverse=True)
 
 
@@ -113,36 +114,55 @@ def _created(context: ApiContext, filters: Filters, key: str) -> list[int]:
     return [find(context, name).created_at for name in filters.get(key)]
 
 
-def _narrowed(filters: Filters, state: ImageState) -> ImageState:
-    """Keep only the names that match one of the patterns, as `name` or `name:tag`, in short or full form. `*` does not
-    match a slash. Source: moby daemon/containerd/image_list.go."""
-    expressions = [_glob(pattern) for pattern in filters.get("reference")]
+def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
+    """Return whether a name matches one of the patterns, as `name` or `name:tag`, in short or full form.
 
-    def fits(name: str) -> bool:
+    `*` does not match a slash. Source: moby daemon/containerd/image_list.go.
+
+    Raises:
+        Rejected: A pattern is invalid, or they are too large.
+    """
+    literals = {glob for glob in globs if _WILDCARDS.isdisjoint(glob)}
+    wild = [glob for glob in globs if glob not in literals]
+    too_large = Rejected(Reason.INVALID, "invalid filter 'reference': too many or too large patterns")
+    if sum(map(len, wild)) > patterns.PATTERNS_LENGTH_MAX:
+        raise too_large
+    try:
+        expressions = patterns.all_compiled([_expression_of(glob) for glob in wild]).values()
+    except regexp.PatternTooLargeError as error:
+        raise too_large from error
+    except regexp.PatternError as error:
+        raise Rejected(Reason.INVALID, "syntax error in pattern") from error
+
+    def matches(name: str) -> bool:
         reference = parse(name)
-        forms = (reference.familiar, reference.familiar_name, str(reference), reference.repository)
+        forms = {reference.familiar, reference.familiar_name, str(reference), reference.repository}
+        if not literals.isdisjoint(forms):
+            return True
         return any(expression.fullmatch(form) for expression in expressions for form in forms)
 
+    return matches
+
+
+def _narrowed(state: ImageState, matches: Callable[[str], bool]) -> ImageState:
+    """Return the image with only the names that match."""
     return replace(
         state,
-        references=frozenset(filter(fits, state.references)),
-        repository_digests=frozenset(filter(fits, state.repository_digests)),
+        references=frozenset(filter(matches, state.references)),
+        repository_digests=frozenset(filter(matches, state.repository_digests)),
     )
 
 
-def _glob(pattern: str) -> Pattern:
-    """Convert a pattern of Go's path.Match to a regular expression. Raises Rejected(INVALID) if it is invalid."""
+def _expression_of(glob: str) -> str:
+    """Convert a pattern of Go's path.Match to a regular expression, which is invalid if a bracket is not closed."""
     translated = ""
-    for part in re.findall(r"\\.|\[\^?[^\]]*\]|.", pattern):
+    for part in _GLOB_PART.findall(glob):
         if part == "*":
             translated += "[^/]*"
         elif part == "?":
             translated += "[^/]"
-        elif part.startswith("[") and len(part) > 1:
+        elif part.startswith("["):
             translated += part
         else:
-            translated += re.escape(part[-1])
-    try:
-        return compiled(translated)
-    except ValueError as error:
-        raise Rejected(Reason.INVALID, "syntax error in pattern") from error
+            translated += regexp.escape(part[-1])
+    return translated
