@@ -10,12 +10,13 @@ from __future__ import annotations
 import datetime
 import json
 import logging
-import re
 from collections.abc import Mapping
 from typing import Any
 
-_SECRET_KEY = re.compile(r"token|secret|passw|credential|api.?key", re.IGNORECASE)
-_USER_PART = re.compile(r"(?P<scheme>\w[\w+.-]*://|^(?![\[{\"]))\S*@")
+from engine.aggregates.values import regexp
+
+_SECRET_KEY = regexp.compile(r"(?i)token|secret|passw|credential|api.?key")
+_USER_PART = regexp.compile(r'(?:(?P<scheme>\w[\w+.-]*://)\S*|^(?:[^\s\[{"]\S*)?)@')
 
 
 def printable(text: str) -> str:
@@ -42,7 +43,7 @@ def shown_in_json(document: str) -> str:
 
 def without_password(url: str) -> str:
     """Replace users and passwords in a URL, or in a text with URLs, by `xxxxx`. The scheme is optional."""
-    return _USER_PART.sub(r"\g<scheme>xxxxx:xxxxx@", url)
+    return _USER_PART.sub(lambda match: f"{match['scheme']}xxxxx:xxxxx@", url)
 
 
 def is_secret(key: str) -> bool:

@@ -6,13 +6,14 @@ a condition was true. Both fold only one stream.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
 
 from engine.aggregates.decider import Decider, Recorded
+from engine.aggregates.values import regexp
+from engine.aggregates.values.patterns import compiled
 from replay.diff import fields_between
 from replay.people import is_person
 from replay.reader import UnknownEvent
@@ -104,16 +105,16 @@ def predicate(text: str) -> Predicate:
     Raises PredicateError."""
     if text == "gone":
         return lambda life: life.gone
-    match = re.fullmatch(r"([\w.:/-]+)(?:(!=|=|~)(.*))?", text, re.DOTALL)
+    match = regexp.fullmatch(r"(?s)([\w.:/-]+)(?:(!=|=|~)(.*))?", text)
     if match is None:
         raise PredicateError(f"{text!r} is no predicate: gone, FIELD, FIELD=VALUE, FIELD!=VALUE or FIELD~REGEX")
-    path, operator, wanted = match[1], match[2], match[3] or ""
-    if operator is None:
+    path, operator, wanted = match[1], match[2], match[3]
+    if not operator:
         return lambda life: _at(life.state, path) not in (None, "", [], {}, False, 0)
     if operator == "~":
         try:
-            pattern = re.compile(wanted)
-        except re.error as error:
+            pattern = compiled(wanted)
+        except regexp.PatternError as error:
             raise PredicateError(f"{wanted!r} is no regular expression: {error}") from error
         return lambda life: pattern.search(_text(_at(life.state, path))) is not None
     return lambda life: (_text(_at(life.state, path)) == wanted) == (operator == "=")

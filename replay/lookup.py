@@ -6,10 +6,9 @@ has it now is selected, or else the latest.
 
 from __future__ import annotations
 
-import re
-
 from engine.aggregates.decider import Rejected
 from engine.aggregates.names import NameKind
+from engine.aggregates.values import regexp
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.reference import DEFAULT_TAG, parse
 from replay.host_news import container_name, owner_of
@@ -17,8 +16,8 @@ from replay.reader import LogReader
 from replay.swarm import objects
 from replay.world import NotFoundError
 
-_ID = re.compile(r"[0-9a-f]{1,64}")
-_DIGEST = re.compile(r"(?:sha256:)?[0-9a-f]{6,64}")
+_ID = regexp.compile(r"[0-9a-f]{1,64}")
+_DIGEST = regexp.compile(r"(?:sha256:)?[0-9a-f]{6,64}")
 SHOWN_MAX = 4
 
 

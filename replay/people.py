@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
+from engine.aggregates.values import regexp
 
-PEER = re.compile(
-    r"uid=(?P<uid>\d+)(?: gid=\d+)?(?: pid=(?P<pid>\d+))?(?: user=(?P<user>\S+))?"
-    r"(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?: exe=(?P<exe>.+?))?(?: for=(?P<client>\S+))?",
-    re.DOTALL,
+PEER = regexp.compile(
+    r"(?s)uid=(?P<uid>\d+)(?: gid=\d+)?(?: pid=(?P<pid>\d+))?(?: user=(?P<user>\S+))?"
+    r"(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?: exe=(?P<exe>.+?))?(?: for=(?P<client>\S+))?"
 )
-_BEGINNING = re.compile(r"(?:^|\. )(?:u(?=ser \d)|a(?= client at )|t(?=he engine ))")
+_BEGINNING = regexp.compile(r"(^|\. )(user \d|a client at |the engine )")
 USUAL_CLIENT = "docker"
 """This program is not mentioned."""
 PROGRAM_LENGTH_MAX = 40
@@ -48,7 +47,7 @@ def process_of(actor: str) -> str:
 
 def as_sentences(text: str) -> str:
     """Capitalise descriptions at the beginning of a sentence. Names are not changed."""
-    return _BEGINNING.sub(lambda found: found[0][:-1] + found[0][-1].upper(), text)
+    return _BEGINNING.sub(lambda found: found[1] + found[2].capitalize(), text)
 
 
 def _stranger(actor: str) -> str:

@@ -6,7 +6,6 @@ Owns which earlier step is compared, and the reason as a sentence. Does not know
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
@@ -22,11 +21,12 @@ from engine.aggregates.build import (
     Step,
 )
 from engine.aggregates.build_cache import ResultsDiscarded
+from engine.aggregates.values import regexp
 from engine.build.keys import COMMAND, Key, identity
 from replay.reader import LogReader
 from replay.world import NotFoundError, familiar
 
-_PLACE = re.compile(r"^\[([^\]]*)\] ")
+_PLACE = regexp.compile(r"^\[([^\]]*)\] ")
 _NETWORK = "network "
 _LINK = "LINK "
 """The second half of `COPY --link`, which does no work."""
@@ -181,7 +181,7 @@ def _identities(step: Step) -> Iterator[str]:
 def _files(read: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
     """Return the files that the client sent again and that the step reads. Only names of files that were sent before
     are known."""
-    if stage := re.search(r"--from=(\S+)", step.name):
+    if stage := regexp.search(r"--from=(\S+)", step.name):
         return f"what it copies from {stage[1]} has changed: {', '.join(read)}"
     changed = [files for build in since for files in build.changed]
     folders = tuple(path.strip("/") for path in read)
@@ -197,7 +197,7 @@ def _files(read: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
 def _is_below(name: str, folders: Sequence[str]) -> bool:
     """A pattern may match anything below the directory with which it begins."""
     for folder in folders:
-        wild = re.search(r"[*?\[]", folder)
+        wild = regexp.search(r"[*?\[]", folder)
         if wild is not None and name.startswith(folder[: wild.start()]):
             return True
         if not folder or name == folder or name.startswith(f"{folder}/"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 import msgspec
@@ -11,13 +10,14 @@ from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Recorded
 from engine.aggregates.refusal import CREATE_CONTAINER, Refusal, RequestRefused
 from engine.aggregates.transfer import TransferBegun, TransferFailed
+from engine.aggregates.values import regexp
 from replay.local_time import LocalTime
 from replay.people import as_sentences, person
 from replay.to_plain import with_short_ids
 
 KINDS = ("refusal", "container", "transfer")
 """The aggregates whose events `refused` reads."""
-_NAME_TAKEN = re.compile(r'Conflict\. The container name .* by container "([0-9a-f]{12})')
+_NAME_TAKEN = regexp.compile(r'Conflict\. The container name .* by container "([0-9a-f]{12})')
 _NO_IMAGE = "No such image"
 
 

@@ -9,17 +9,18 @@ the events before it: `replay verify --head` compares them. Does not know: how t
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from engine.aggregates.values import regexp
+
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-_LINE = re.compile(r"(ishmael-head:1:(\d+):([0-9a-f]{64}):(\d+):([0-9a-f]{64})):([0-9a-f]{128})")
-_PLAIN = re.compile(r"(\d+):([0-9a-f]{64})")
+_LINE = regexp.compile(r"(ishmael-head:1:(\d+):([0-9a-f]{64}):(\d+):([0-9a-f]{64})):([0-9a-f]{128})")
+_PLAIN = regexp.compile(r"(\d+):([0-9a-f]{64})")
 
 
 class HeadError(ValueError):

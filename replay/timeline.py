@@ -6,7 +6,7 @@ that ran in it.
 
 from __future__ import annotations
 
-import fnmatch
+import fnmatch  # noqa: TID251 - the user's own pattern, on the names of events
 from collections.abc import Iterator
 
 import msgspec

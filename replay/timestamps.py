@@ -8,11 +8,11 @@ first moment, as in systemd.time(7).
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime, time, timedelta, tzinfo
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.clock import Clock
 from replay.reader import LogReader
 
@@ -20,13 +20,13 @@ SECOND_NS = 10**9
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6} | {unit: n * SECOND_NS for unit, n in _SECONDS.items()}
 _WORDS = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d", "week": "w"}
-_DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|µs|ms|s|m|h|d|w))+")
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h|d|w)")
-_SPOKEN = re.compile(r"(?P<amount>\d+|an?) (?P<unit>sec|second|min|minute|hour|day|week)s? ago")
-_UNIX = re.compile(r"\d+(?:\.\d{1,9})?")
-_FRACTION = re.compile(r"\.(\d+)")
+_DURATION = regexp.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|µs|ms|s|m|h|d|w))+")
+_PART = regexp.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h|d|w)")
+_SPOKEN = regexp.compile(r"(?P<amount>\d+|an?) (?P<unit>sec|second|min|minute|hour|day|week)s? ago")
+_UNIX = regexp.compile(r"\d+(?:\.\d{1,9})?")
+_FRACTION = regexp.compile(r"\.(\d+)")
 _DAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
-_DAY_TIME = re.compile(
+_DAY_TIME = regexp.compile(
     rf"(?P<day>today|yesterday|{'|'.join(_DAYS)})?(?:(?:^|,? (?:at )?)(?P<clock>\d{{1,2}}:\d\d(?::\d\d)?)"
     r"(?P<fraction>\.\d{1,9})?)?"
 )
@@ -78,7 +78,9 @@ def _back_from_now(text: str, now_ns: int) -> int | None:
     """Parse `1h30m`, `10m ago` and `2 hours ago`."""
     back = text.removesuffix("ago").strip()
     if _DURATION.fullmatch(back):
-        return now_ns - sum(int(float(amount) * _UNIT_NS[unit]) for amount, unit in _PART.findall(back))
+        return now_ns - sum(
+            int(float(amount) * _UNIT_NS[unit]) for amount, unit in (part.groups() for part in _PART.finditer(back))
+        )
     spoken = _SPOKEN.fullmatch(text.lower())
     if spoken is None:
         return None
@@ -110,7 +112,7 @@ def _spoken(text: str, now_ns: int, zone: tzinfo | None, edge: int | None) -> in
         raise MomentError(f"{clock!r} is no time of a day") from error
     fraction = int((found["fraction"] or "")[1:].ljust(9, "0"))
     when = datetime.combine(today - timedelta(days=back), at)
-    if day is None and _nanoseconds(when, zone) + fraction > now_ns:
+    if not day and _nanoseconds(when, zone) + fraction > now_ns:
         when -= timedelta(days=1)
     return _nanoseconds(when, zone) + fraction
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import enum
-import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
@@ -16,12 +15,13 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.decider import Event, Recorded
+from engine.aggregates.values import regexp
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.sealed import EncryptedValue
 from replay.reader import UnknownEvent, name_of
 
 SEALED = "<sealed>"
-_ID = re.compile(r"\b[0-9a-f]{64}\b")
+_ID = regexp.compile(r"\b[0-9a-f]{64}\b")
 SECOND_NS = 1_000_000_000
 _SEALED_FIELDS = {"owner", "box"}
 

@@ -7,7 +7,6 @@ for layers and blobs, swarm/why.py for a swarm, and rebuilt.py for builds.
 from __future__ import annotations
 
 import contextlib
-import re
 import shlex
 from argparse import Namespace
 from operator import attrgetter
@@ -16,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from engine.aggregates.refusal import RequestRefused
+from engine.aggregates.values import regexp
 from replay import refusals, render
 from replay.arguments import Verbs
 from replay.failures import FAILURES_MAX, Failure, suspects
@@ -39,7 +39,7 @@ from replay.why_content import why_content
 from replay.why_shared import why_image, why_network, why_volume
 from replay.world import NotFoundError, World
 
-_TASK = re.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
+_TASK = regexp.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
 LATELY_NS = 24 * 3600 * SECOND_NS
 LATELY_EVENTS_MAX = 20_000
 

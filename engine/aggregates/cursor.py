@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from typing import ClassVar
 
 import msgspec
 
 from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
+from engine.aggregates.values import regexp
 
 OF_WEBHOOK = "webhook."
 """The beginning of names that clients can only read."""
-VALID_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
+VALID_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
 
 
 class CursorCommand(Command, frozen=True, kw_only=True):

@@ -6,7 +6,6 @@ daemon/internal/filters (ExactMatch, Match, FuzzyMatch, MatchKVList, GetBoolOrDe
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 
@@ -17,7 +16,7 @@ from engine.aggregates.values import patterns, regexp
 
 VALUES_MAX = 1024
 """Of one request. Each value is compared with each object, on the event loop."""
-_PLAIN = re.compile(r"[\w/-]*")
+_PLAIN = regexp.compile(r"[\w/-]*")
 _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
 _FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import re
 from collections.abc import Mapping, Sequence
 from typing import cast
 
@@ -15,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.api import filters, timestamps
 from engine.api.http.peer import Peer
 from engine.api.http.request import EngineRequest
@@ -63,7 +63,7 @@ class Query:
         text = self.text(key)
         if not text:
             return default
-        if not re.fullmatch(r"[+-]?[0-9]+", text):
+        if not regexp.fullmatch(r"[+-]?[0-9]+", text):
             raise Rejected(Reason.INVALID, f'strconv.ParseInt: parsing "{text}": invalid syntax')
         number = int(text) if len(text) <= 20 else 2**64
         if not -(2**63) <= number < 2**63:

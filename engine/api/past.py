@@ -8,7 +8,6 @@ answered with the present.
 from __future__ import annotations
 
 import dataclasses
-import re
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -17,6 +16,7 @@ import trio
 from quart import Response
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
@@ -26,7 +26,9 @@ from engine.api.timestamps import timestamp_ns
 from engine.errors import Fault, PortError
 
 PARAMETER = "at"
-PATHS = re.compile(r"/containers/json|/containers/[^/]+/json|/images/json|/networks|/networks/.+|/volumes|/volumes/.+")
+PATHS = regexp.compile(
+    r"/containers/json|/containers/[^/]+/json|/images/json|/networks|/networks/.+|/volumes|/volumes/.+"
+)
 PRESENT_ONLY = ("size", "shared-size", "manifests", "identity")
 """Parameters for data on disk, which has no history."""
 ERASED = b'["<erased>"]'
@@ -66,7 +68,7 @@ class Past:
         application = self._context.application
         now_ns = self._context.clock.now_ns()
         position, time_ns = application.position, now_ns
-        if re.fullmatch(r"@[0-9]{1,19}", text, re.ASCII):
+        if regexp.fullmatch(r"@[0-9]{1,19}", text):
             position = int(text[1:])
             found = application.read(position - 1, 1) if 0 < position <= application.position else ()
             time_ns = found[0].time_ns if found else 0

@@ -6,19 +6,21 @@ time.ParseDuration.
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 
 NS = 1_000_000_000
 
 _UNITS_NS = {"ns": 1, "us": 1_000, "µs": 1_000, "μs": 1_000, "ms": 1_000_000, "s": NS, "m": 60 * NS, "h": 3600 * NS}
 _UNIT = r"(?P<number>[0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(?P<unit>ns|us|µs|μs|ms|s|m|h)"
-_DURATION = re.compile(rf"(?P<sign>[-+]?)(?P<parts>(?:{_UNIT.replace('?P<number>', '?:').replace('?P<unit>', '?:')})+)")
-_PART = re.compile(_UNIT)
-_UNIX = re.compile(r"(?P<seconds>-?[0-9]{1,19})(?:\.(?P<fraction>[0-9]*))?")
-_CALENDAR = re.compile(
+_DURATION = regexp.compile(
+    rf"(?P<sign>[-+]?)(?P<parts>(?:{_UNIT.replace('?P<number>', '?:').replace('?P<unit>', '?:')})+)"
+)
+_PART = regexp.compile(_UNIT)
+_UNIX = regexp.compile(r"(?P<seconds>-?[0-9]{1,19})(?:\.(?P<fraction>[0-9]*))?")
+_CALENDAR = regexp.compile(
     r"(?P<date>\d{4}-\d{2}-\d{2})"
     r"(?:T(?P<hour>\d{2})(?::(?P<minute>\d{2})(?::(?P<second>\d{2})(?:[.,](?P<fraction>\d{1,9}))?)?)?)?"
     r"(?P<zone>[zZ]|[+-]\d{2}:\d{2})?"
@@ -57,7 +59,7 @@ def _moment_ns(text: str, now_ns: int) -> int:
     raise Rejected(Reason.INVALID, f'failed to parse value as time or duration: "{text}"')
 
 
-def _calendar_ns(text: str, match: re.Match[str]) -> int:
+def _calendar_ns(text: str, match: regexp.Match) -> int:
     clock = ":".join(match[part] or "00" for part in ("hour", "minute", "second"))
     zone = match["zone"] or "+00:00"
     try:

@@ -7,12 +7,12 @@ exporter/containerimage/opts.go, exporter/local/fs.go, frontend/attestations/par
 from __future__ import annotations
 
 import csv
-import re
 from collections.abc import Collection, Mapping
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.descriptor import Codec
 from engine.aggregates.values.reference import Reference, parse
 from engine.build.messages import Exporter
@@ -20,7 +20,7 @@ from engine.build.messages import Exporter
 STORED, ARCHIVED, FILES = ("moby", "image"), ("oci", "docker"), ("local", "tar")
 EPOCH_S_MAX = 9_000_000_000
 """Later times do not fit into 64 bits of nanoseconds."""
-_ANNOTATION = re.compile(r"annotation(?:-([a-z-]+))?(?:\[([A-Za-z0-9_/-]+)\])?\.(\S+)")
+_ANNOTATION = regexp.compile(r"annotation(?:-([a-z-]+))?(?:\[([A-Za-z0-9_/-]+)\])?\.(\S+)")
 _PLACES = ("manifest", "manifest-descriptor", "index", "index-descriptor")
 _LEVELS_MAX = {"gzip": 9, "zstd": 22, "uncompressed": 22}
 _TRUE, _FALSE = ("", "1", "t", "true"), ("0", "f", "false")
@@ -182,6 +182,6 @@ def _codec(given: Mapping[str, str]) -> Codec:
 
 
 def _number(text: str, name: str, highest: int) -> int | None:
-    if text and not (re.fullmatch(r"[0-9]{1,12}", text) and int(text) <= highest):
+    if text and not (regexp.fullmatch(r"[0-9]{1,12}", text) and int(text) <= highest):
         raise invalid(f"invalid {name}: {text} is not a number from 0 to {highest}")
     return int(text) if text else None

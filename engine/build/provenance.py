@@ -6,12 +6,12 @@ Dockerfile. Source: slsa.dev/provenance v0.2 and v1; moby/buildkit docs/attestat
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.reference import parse
 from engine.aggregates.values.rfc3339 import fixed_time_of
 from engine.build.dockerfile.interface import DOCKERFILE, DOCKERFILE_VERSION
@@ -25,7 +25,7 @@ from engine.build.wire import Message
 
 _TYPE_V02 = "https://mobyproject.org/buildkit@v1"
 _TYPE_V1 = "https://github.com/moby/buildkit/blob/master/docs/attestations/slsa-definitions.md"
-_NOT_ARGUMENTS = re.compile(
+_NOT_ARGUMENTS = regexp.compile(
     r"cgroup-parent|image-resolve-mode|platform|cache-imports|context|filename"
     r"|(attest|vcs|local-sessionid|sharedkey|input-metadata):.*"
 )
@@ -240,7 +240,7 @@ def _go(value: object) -> object:
     if not isinstance(value, Message):
         return without_credentials(value) if isinstance(value, str) else value
     fields = {
-        _GO_NAMES.get(name) or re.sub(r"_(.)", lambda match: match[1].upper(), name): _go(each)
+        _GO_NAMES.get(name) or regexp.sub(r"_(.)", lambda match: match[1].upper(), name): _go(each)
         for name, each in msgspec.structs.asdict(value).items()
         if each and name not in _LEFT_OUT
     }

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
+
+from engine.aggregates.values import regexp
 
 ARGUMENT = "build-arg:"
 _PRIVATE = (ARGUMENT, "context:", "label:", "input-metadata:", "cache-imports")
-_USER = re.compile(r"(?<=://)[^/@\s]{1,4096}@")
+_USER = regexp.compile(r"://([^/@\s]+)@")
 _NAME_LENGTH_MAX = 64
 _SECRET_LENGTH_MIN = 8
 """Shorter values (`1`, `dev`) occur in texts by chance."""
@@ -15,7 +16,7 @@ _SECRET_LENGTH_MIN = 8
 
 def without_credentials(text: str) -> str:
     """Hide user and password of all URLs in a text."""
-    return _USER.sub(lambda user: "xxxxx:xxxxx@" if ":" in user[0] else "xxxxx@", text)
+    return _USER.sub(lambda user: "://xxxxx:xxxxx@" if ":" in user[1] else "://xxxxx@", text)
 
 
 def without_values(options: Mapping[str, str]) -> dict[str, str]:
@@ -30,7 +31,16 @@ def without_arguments(text: str, options: Mapping[str, str]) -> str:
         for name, value in options.items()
         if name.startswith(ARGUMENT) and len(value) >= _SECRET_LENGTH_MIN and value in text
     }
-    if names:
-        longest_first = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
-        text = re.sub(longest_first, lambda value: names[value[0]], text)
-    return without_credentials(text)
+    pieces = [text]  # Names have odd indexes, and are not searched again.
+    for value in sorted(names, key=len, reverse=True):
+        pieces = [
+            part
+            for index, piece in enumerate(pieces)
+            for part in ([piece] if index % 2 else _split_around(piece, value, names[value]))
+        ]
+    return without_credentials("".join(pieces))
+
+
+def _split_around(text: str, value: str, name: str) -> list[str]:
+    """Split a text at a value, and put the name between the parts."""
+    return [piece for part in text.split(value) for piece in (name, part)][1:]

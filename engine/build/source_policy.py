@@ -1,15 +1,15 @@
 """Source policies: a client's rules that forbid sources of a build, or replace them, usually by pinned ones.
 
 Of the rules that allow or deny a source, the last one counts. After a conversion all rules apply again. Regular
-expressions are refused, because Python's can take unlimited time. Source: moby/buildkit sourcepolicy.
+expressions are not supported. Source: moby/buildkit sourcepolicy.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.build.messages import PolicyRule, Selector
 from engine.build.operations import Source
 
@@ -45,14 +45,15 @@ def _applied(source: Source, rules: Sequence[PolicyRule]) -> Source:
     return source
 
 
-def _converted(source: Source, update: Source, match: re.Match[str]) -> Source:
+def _converted(source: Source, update: Source, wildcards: Sequence[str]) -> Source:
     """`${1}` stands for what the first `*` has matched."""
-    groups = dict(enumerate(match.groups(), 1))
-    identifier = re.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
+    groups = dict(enumerate(wildcards, 1))
+    identifier = regexp.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
     return Source(identifier=identifier or source.identifier, attributes={**source.attributes, **update.attributes})
 
 
-def _match(selector: Selector, source: Source) -> re.Match[str] | None:
+def _match(selector: Selector, source: Source) -> tuple[str, ...] | None:
+    """Return what the selector's wildcards match; None if it does not select the source."""
     conditions = {one.condition for one in selector.constraints}
     if selector.kind not in (WILDCARD, EXACT) or conditions - {EQUAL, NOT_EQUAL}:
         raise Rejected(Reason.NOT_IMPLEMENTED, "regular expressions in source policies are not supported")
@@ -60,9 +61,21 @@ def _match(selector: Selector, source: Source) -> re.Match[str] | None:
         (source.attributes.get(one.key, "") == one.value) != (one.condition == EQUAL) for one in selector.constraints
     ):
         return None
-    pieces = list(
-        map(re.escape, selector.identifier.split("*") if selector.kind == WILDCARD else [selector.identifier])
-    )
-    pieces[-1] += r"\Z"
-    # Atomic groups never try a `*` again, so the time is not exponential.
-    return re.match(pieces[0] + "".join(f"(?>(.*?){piece})" for piece in pieces[1:]), source.identifier, re.DOTALL)
+    if selector.kind == EXACT or "*" not in selector.identifier:
+        return () if source.identifier == selector.identifier else None
+    return _wildcard_matches(selector.identifier, source.identifier)
+
+
+def _wildcard_matches(pattern: str, identifier: str) -> tuple[str, ...] | None:
+    """Return what each `*` matches, the earlier ones as little as possible; None if the pattern does not match."""
+    prefix, *middle, suffix = pattern.split("*")
+    if not identifier.startswith(prefix):
+        return None
+    matches, rest = [], identifier.removeprefix(prefix)
+    for literal in middle:
+        end = rest.find(literal)
+        if end < 0:
+            return None
+        matches.append(rest[:end])
+        rest = rest[end + len(literal) :]
+    return (*matches, rest.removesuffix(suffix)) if rest.endswith(suffix) else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from fnmatch import fnmatchcase
+from fnmatch import fnmatchcase  # noqa: TID251 - the administrator's patterns, on the engine's own names
 
 import msgspec
 

@@ -10,7 +10,6 @@ engine does anyway. An ignored setting would mislead the administrator.
 from __future__ import annotations
 
 import ipaddress
-import re
 import urllib.parse
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,7 +19,7 @@ import msgspec
 
 from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.decider import Rejected
-from engine.aggregates.values import go_values
+from engine.aggregates.values import go_values, regexp
 from engine.aggregates.values.config import LogConfig, Ulimit
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
@@ -306,7 +305,7 @@ def offered_resources(given: tuple[str, ...]) -> dict[str, int]:
             raise ConfigError(
                 f"could not parse GenericResource: incorrect term {text}, missing '=' or malformed expression"
             )
-        found.update({kind: int(value)} if re.fullmatch(r"[0-9]{1,18}", value) else {text: 1})
+        found.update({kind: int(value)} if regexp.fullmatch(r"[0-9]{1,18}", value) else {text: 1})
     return found
 
 
@@ -363,7 +362,7 @@ def _validate_networks(config: DaemonConfig) -> None:
 
 
 def _validate_default_bridge(config: DaemonConfig) -> None:
-    if not re.fullmatch(r"[a-zA-Z][a-zA-Z0-9_-]{0,14}", config.default_bridge_name):
+    if not regexp.fullmatch(r"[a-zA-Z][a-zA-Z0-9_-]{0,14}", config.default_bridge_name):
         raise ConfigError(f"invalid default-bridge-name: {config.default_bridge_name}")
     for option, address, version in (("bip", config.bip, 4), ("bip6", config.bip6, 6)):
         if config.bridge and address:

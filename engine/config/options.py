@@ -12,13 +12,13 @@ import codecs
 import enum
 import json
 import os
-import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import Ulimit
 from engine.api.http import versions
 from engine.config import authorization, builder, rootless
@@ -50,7 +50,7 @@ other commands:
 
 each has a --help of its own"""
 PLAIN_PORT, TLS_PORT = 2375, 2376
-_WITHOUT_PORT = re.compile(r"tcp://([\w.-]*|\[[\w:.]*\])")
+_WITHOUT_PORT = regexp.compile(r"tcp://([\w.-]*|\[[\w:.]*\])")
 RUNC_SHIM = "io.containerd.runc.v2"
 
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import re
 import stat
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from engine.aggregates.values import regexp
 from engine.config.daemon import ConfigError
 from engine.entropy import Entropy
 
@@ -51,10 +51,10 @@ _FILES = (
     "views-events.db",
 )
 _EXEC_ROOT_MARKS = frozenset({"engine.lock", "groups", "supervisor.lock"})
-_REMAPPED = re.compile(r"\d+\.\d+")
+_REMAPPED = regexp.compile(r"\d+\.\d+")
 _NAMES_SHOWN = 5
 _LOCK_TRIES = 20
-_ENGINE_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_ENGINE_ID = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import os
-import re
+import re  # noqa: TID251 - it reads only the engine's own source files
 import sys
 from collections.abc import Iterable
 from pathlib import Path

@@ -6,11 +6,11 @@ Only reads. Source: containerd core/metadata/buckets.go, core/snapshots/storage/
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
+from engine.aggregates.values import regexp
 from engine.migration import bolt
 
 _NAMESPACE = b"v1", b"moby"
@@ -67,6 +67,6 @@ class ContainerdRoot:
         return home / f"snapshots/{sum((byte & 0x7F) << 7 * at for at, byte in enumerate(varint))}/fs"
 
     def _blob(self, digest: str) -> Path:
-        if not re.fullmatch("sha256:[0-9a-f]{64}", digest):  # an image chose it
+        if not regexp.fullmatch("sha256:[0-9a-f]{64}", digest):  # an image chose it
             raise ValueError(f"unsupported digest {digest}")
         return self._path / "io.containerd.content.v1.content/blobs" / digest.replace(":", "/")

@@ -8,7 +8,6 @@ Source: W3C Trace Context.
 from __future__ import annotations
 
 import logging
-import re
 from collections import deque
 from collections.abc import Mapping
 
@@ -18,6 +17,7 @@ from quart import Response
 
 from engine.aggregates import build
 from engine.aggregates.decider import Recorded
+from engine.aggregates.values import regexp
 from engine.aggregates.values.traceparent import traceparent
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
@@ -48,7 +48,7 @@ class Tracer:
 
     def _begin(self, name: str, trace_id: str, parent_id: bytes, at: int) -> otlp.Span:
         token = self._context.entropy.token
-        trace = bytes.fromhex(trace_id) if re.fullmatch("[0-9a-f]{32}", trace_id) else token(16)
+        trace = bytes.fromhex(trace_id) if regexp.fullmatch("[0-9a-f]{32}", trace_id) else token(16)
         return otlp.Span(
             trace_id=trace, span_id=token(8), parent_id=parent_id, name=name[:256], kind=otlp.INTERNAL, began_ns=at
         )

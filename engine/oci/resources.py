@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import Resources
 
 CPU_PERIOD_US = 100_000
 DIGITS_MAX = 18
 """Numbers with at most this many digits fit into 64 bits."""
-_RULE = re.compile(r"([acb]) ([0-9]+|\*):([0-9]+|\*) ([rwm]{1,3})")
+_RULE = regexp.compile(r"([acb]) ([0-9]+|\*):([0-9]+|\*) ([rwm]{1,3})")
 
 
 class DeviceNode(msgspec.Struct, frozen=True, kw_only=True):

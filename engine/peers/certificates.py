@@ -12,7 +12,6 @@ import contextlib
 import datetime
 import hashlib
 import hmac
-import re
 from collections.abc import Sequence
 from typing import NamedTuple, cast
 
@@ -24,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import ClusterID, NodeID, Role, TrustRoot, base36
 
 ROOT_NAME = "swarm-ca"
@@ -38,8 +38,8 @@ BACKDATED = datetime.timedelta(hours=1)
 """Certificates are valid from this long before their creation, because clocks of nodes differ."""
 DIGEST_DIGITS, SECRET_DIGITS, SECRET_BYTES = 50, 25, 16
 ROLE_NAMES = {Role.MANAGER: "swarm-manager", Role.WORKER: "swarm-worker"}
-_TOKEN = re.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})", re.ASCII)
-_KEY = re.compile(r"-----BEGIN ((?:EC |RSA )?PRIVATE KEY)-----([\s\w+/=]+)-----END \1-----", re.ASCII)
+_TOKEN = regexp.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})")
+_KEY = regexp.compile(r"-----BEGIN ((?:EC |RSA )?PRIVATE KEY)-----([\s\w+/=]+)-----END ((?:EC |RSA )?PRIVATE KEY)-----")
 _KEY_KINDS = (bytes.fromhex("06072a8648ce3d0201"), bytes.fromhex("06092a864886f70d0101"))
 """In DER: the identifier of elliptic curves, and the beginning of those of RSA. PKCS #8 has it in its first bytes."""
 _BOTH_SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -137,7 +137,7 @@ def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
 
 def _brought_key(text: str) -> _SigningKey | None:
     """Return None for another kind of key, which is not loaded: see `_key_of_request`. Raises ValueError."""
-    if (block := _KEY.search(text[: 4 * ROOT_BYTES_MAX])) is None:
+    if (block := _KEY.search(text[: 4 * ROOT_BYTES_MAX])) is None or block[1] != block[3]:
         raise ValueError("no private key in the clear")
     head = base64.b64decode(block[2])[:24]
     if block[1] == "PRIVATE KEY" and not any(kind in head for kind in _KEY_KINDS):

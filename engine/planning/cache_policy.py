@@ -5,13 +5,12 @@ Source: moby/buildkit cache/manager.go (prune), moby daemon/internal/builder-nex
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import patterns
+from engine.aggregates.values import patterns, regexp
 from engine.aggregates.values.go_values import duration_ns
 from engine.config.builder import BuilderConfig, CacheRule
 from engine.drivers.ports.build_trees import Disk
@@ -26,7 +25,7 @@ EASY_SHARE = 0.138
 LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
 FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
 """Characters and terms of one request. Each term is compared with each entry, on the event loop."""
-_TERM = re.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
+_TERM = regexp.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
 """Older releases of buildx send `type!=regular` as `type!==regular`."""
 
 

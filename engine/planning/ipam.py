@@ -7,7 +7,6 @@ daemon/network.go, libnetwork/ipams/defaultipam.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
@@ -15,7 +14,7 @@ import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState
-from engine.aggregates.values import endpoint_options
+from engine.aggregates.values import endpoint_options, regexp
 from engine.aggregates.values.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS, TRUE
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.ids import NetworkID, short
@@ -37,7 +36,7 @@ from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMCo
 ENABLE_IPV4 = "com.docker.network.enable_ipv4"
 ENABLE_IPV6 = "com.docker.network.enable_ipv6"
 _IPV4_MAPPED = ip_network("::ffff:0:0/96")
-INTERFACE_NAME = re.compile(r"(?!\.{1,2}$)[^\s/:%*\"\\\x00-\x1f]{1,15}")
+INTERFACE_NAME = regexp.compile(r"[^\s/:%*\"\\\x00-\x1f]{1,15}")
 """Names that the kernel accepts (net/core/dev.c, dev_valid_name) and that have no special meaning in nftables."""
 
 
@@ -125,7 +124,7 @@ def check_bridge(settings: NetworkSettings, networks: Iterable[tuple[NetworkID, 
     if len(settings.pools) > len({":" in pool.subnet for pool in settings.pools}):
         raise Rejected(Reason.FORBIDDEN, "bridge driver doesn't support multiple subnets")
     bridge = settings.options.get(BRIDGE_NAME)
-    if bridge and not INTERFACE_NAME.fullmatch(bridge):
+    if bridge in (".", "..") or (bridge and not INTERFACE_NAME.fullmatch(bridge)):
         raise Rejected(Reason.INVALID, f"invalid bridge name {bridge!r}: no interface can have it")
     for network_id, other in networks:
         if bridge and not other.config_only and bridge == (other.options.get(BRIDGE_NAME) or f"br-{short(network_id)}"):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import ipaddress
-import re
 from collections.abc import Iterable, Sequence
 from urllib.parse import urlsplit
 
@@ -16,6 +15,7 @@ import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.membership import NodeAddresses
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import (
     DEFAULT_DATA_PATH_PORT,
     DEFAULT_POOLS,
@@ -40,7 +40,7 @@ _MUST_LISTEN = (
 _BAD_LISTEN = "listen address must be an IP address or network interface (with optional port number)"
 _BAD_ADVERTISE = "advertise address must be a non-zero IP address or network interface (with optional port number)"
 _BAD_DATA_PATH = "data path address must be a non-zero IP address or network interface (without a port number)"
-_ADDRESS = re.compile(r"(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?", re.ASCII)
+_ADDRESS = regexp.compile(r"(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?")
 _NO_ADDRESS = "could not find the system's IP address"
 _CHOOSE = "could not choose an IP address to advertise since this system has multiple addresses on"
 
@@ -209,7 +209,7 @@ def ca_address(url: str) -> tuple[str, int, str]:
     """Return the host, the port and the request target of an external CA. Raises Rejected INVALID."""
     with contextlib.suppress(ValueError):
         parts = urlsplit(url)
-        if parts.scheme == "https" and parts.hostname and re.fullmatch(r"[!-~]+", url):
+        if parts.scheme == "https" and parts.hostname and regexp.fullmatch(r"[!-~]+", url):
             return parts.hostname, parts.port or 443, (parts.path or "/") + (parts.query and f"?{parts.query}")
     raise Rejected(Reason.INVALID, f"the URL of an external CA must be https://host[:port]/path, and not {url!r}")
 
@@ -221,7 +221,7 @@ def is_address(text: str) -> bool:
         ipaddress.ip_address(host)
     except (Rejected, ValueError):
         return False
-    return re.fullmatch(r"[!-~]{1,80}", text) is not None  # the zone of an IPv6 address may be any text
+    return regexp.fullmatch(r"[!-~]{1,80}", text) is not None  # the zone of an IPv6 address may be any text
 
 
 def join_address(host: str, port: int) -> str:

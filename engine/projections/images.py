@@ -5,18 +5,17 @@ Lookup order (IMG-10): full id, then name[:tag] or name@digest, then unique id p
 
 from __future__ import annotations
 
-import re
-
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import DECIDER, ImageState, ImageStatus
+from engine.aggregates.values import regexp
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.platform import Platform, fallbacks
 from engine.aggregates.values.reference import Reference, parse
 from engine.projections.states import States
 
 NO_DIGEST = Digest("")
-_ID = re.compile(r"(?:sha256:)?[0-9a-f]{64}")
-_HEX_PREFIX = re.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
+_ID = regexp.compile(r"(?:sha256:)?[0-9a-f]{64}")
+_HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
 
 
 class Images(States[ImageState]):

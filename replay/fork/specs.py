@@ -7,13 +7,13 @@ containers.py). Source: docker/cli opts/{port,network,mount}.go, cli/command/con
 from __future__ import annotations
 
 import csv
-import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import (
     BindOptions,
     EndpointConfig,
@@ -28,7 +28,7 @@ from replay.fork.options import WishError
 
 Endpoints = Mapping[str, EndpointConfig | None]
 """By the name of a network."""
-_LONG_SYNTAX = re.compile(r"\w+=")
+_LONG_SYNTAX = regexp.compile(r"\w+=")
 
 
 def published(specs: Iterable[str]) -> Mapping[str, tuple[PortBinding, ...]]:
@@ -101,7 +101,7 @@ def attached(spec: str) -> tuple[str, EndpointConfig]:
                 addresses = replace(addresses, ipv6_address=value)
             case "mac-address":
                 config = replace(config, mac_address=value)
-            case "gw-priority" if re.fullmatch(r"-?[0-9]+", value):
+            case "gw-priority" if regexp.fullmatch(r"-?[0-9]+", value):
                 config = replace(config, gw_priority=int(value))
             case _:
                 raise WishError(f"network {spec!r}: {field!r} is not known here")

@@ -5,7 +5,6 @@ An exec's events are in its container's row. Ledgers (names, ports) have no row,
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -26,6 +25,7 @@ from engine.aggregates.refusal import RequestRefused
 from engine.aggregates.service import ServiceRolledBack, ServiceState
 from engine.aggregates.task import TaskEnded, TaskReported, TaskState
 from engine.aggregates.transfer import TransferFailed
+from engine.aggregates.values import regexp
 from engine.aggregates.values.health import HealthStatus
 from engine.aggregates.values.ids import short
 from engine.aggregates.volume import VolumeState
@@ -59,7 +59,7 @@ _FAILURES = (
 )  # fmt: skip
 _STARTS = ("start-up", "recovery")
 """The correlations of start-ups. They are the same at each start, and not requests."""
-_POSITION = re.compile(r"@(\d+)")
+_POSITION = regexp.compile(r"@(\d+)")
 
 
 class Lane(msgspec.Struct, kw_only=True):

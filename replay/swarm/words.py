@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 
 from engine.aggregates import cluster, cluster_volume, membership, node, service, swarm_network, task, task_file
 from engine.aggregates.decider import Event
+from engine.aggregates.values import regexp
 from engine.aggregates.values.service import ServiceSpec
 
 BOOKKEEPING = (
@@ -15,7 +15,7 @@ BOOKKEEPING = (
     service.ServiceAllocated, membership.MembershipLogForked, node.NodeNumbered,
 )  # fmt: skip
 """Other events say the same."""
-_NODE = re.compile(r"\bnode ([0-9a-z]{25})\b")
+_NODE = regexp.compile(r"\bnode ([0-9a-z]{25})\b")
 _PLAIN: Mapping[type[Event], str] = {
     cluster.ClusterCreated: "created",
     cluster.ClusterUpdated: "settings updated",

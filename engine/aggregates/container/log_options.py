@@ -7,13 +7,13 @@ start.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import go_values as go
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import LogConfig
 from engine.aggregates.values.log_servers import SYSLOG_FORMATS, facility, fluentd_server, gelf_server, syslog_server
 from engine.aggregates.values.log_services import check_awslogs, check_splunk
@@ -133,7 +133,7 @@ def _check_gelf(options: Options) -> None:
             if network != "udp":
                 raise ValueError("compression is only supported on UDP")
             level = name.endswith("level")
-            if not (re.fullmatch(r"-1|\d", value) if level else value in ("gzip", "zlib", "none")):
+            if not (regexp.fullmatch(r"-1|\d", value) if level else value in ("gzip", "zlib", "none")):
                 raise ValueError(f'unknown value {go.quoted(value)} for log opt "{name}" for gelf log driver')
         elif name in ("gelf-tcp-max-reconnect", "gelf-tcp-reconnect-delay"):
             if network != "tcp":

@@ -6,13 +6,13 @@ Source of fields and defaults: Engine API `SwarmSpec`, `NodeSpec`, `NodeDescript
 from __future__ import annotations
 
 import enum
-import re
 from collections.abc import Mapping
 from typing import NewType
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.sealed import EncryptedValue
 
 ClusterID = NewType("ClusterID", str)
@@ -33,7 +33,7 @@ DEFAULT_POOLS = ("10.0.0.0/8",)
 DEFAULT_SUBNET_SIZE = 24
 DEFAULT_DATA_PATH_PORT = 4789
 
-_NAME = re.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9-_.]*[a-zA-Z0-9])?", re.ASCII)
+_NAME = regexp.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9-_.]*[a-zA-Z0-9])?")
 _NAME_LENGTH_MAX = 64
 
 _REASONS = {

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
+
+from engine.aggregates.values import regexp
 
 CPUSET_MAX = 8192
 """The highest number accepted: a range in a request must not create a set of arbitrary size (CVE-2018-20699)."""
-_SPAN = re.compile(r"([0-9]+)(?:-([0-9]+))?")
+_SPAN = regexp.compile(r"([0-9]+)(?:-([0-9]+))?")
 
 
 def numbers(text: str) -> frozenset[int]:

@@ -6,9 +6,9 @@ raise ValueError with Go's message.
 
 from __future__ import annotations
 
-import re
+from engine.aggregates.values import regexp
 
-_SIZE = re.compile(r"(?P<number>\d+(?:\.\d+)?) ?(?P<unit>[kmgtp]?)(?:i?b)?", re.IGNORECASE)
+_SIZE = regexp.compile(r"(?i)(?P<number>\d+(?:\.\d+)?) ?(?P<unit>[kmgtp]?)(?:i?b)?")
 _INT64_MAX = 2**63 - 1
 _UNITS_NS = {
     "ns": 1,
@@ -19,7 +19,8 @@ _UNITS_NS = {
     "m": 60_000_000_000,
     "h": 3_600_000_000_000,
 }
-_PART = re.compile(r"(?P<number>\d+\.?\d*|\.\d+)(?P<unit>[^\d.]*)")
+_DURATION_LENGTH_MAX = 256
+_PART = regexp.compile(r"(?P<number>\d+\.?\d*|\.\d+)(?P<unit>[^\d.]*)")
 _TRUE = frozenset({"1", "t", "T", "TRUE", "true", "True"})
 _FALSE = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 
@@ -53,7 +54,7 @@ def boolean(text: str) -> bool:
 
 def integer(text: str) -> int:
     """strconv.Atoi."""
-    if not re.fullmatch(r"[+-]?\d+", text):
+    if not regexp.fullmatch(r"[+-]?\d+", text):
         raise ValueError(f"strconv.Atoi: parsing {quoted(text)}: invalid syntax")
     if len(text) > 18:
         raise ValueError(f"strconv.Atoi: parsing {quoted(text)}: value out of range")
@@ -65,6 +66,8 @@ def duration_ns(text: str) -> int:
     bare = text[1:] if text[:1] in ("-", "+") else text
     if bare == "0":
         return 0
+    if len(bare) > _DURATION_LENGTH_MAX:
+        raise ValueError(f"time: invalid duration {quoted(text)}")
     total, position = 0.0, 0
     while position < len(bare):
         part = _PART.match(bare, position)

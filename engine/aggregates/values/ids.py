@@ -6,8 +6,9 @@ the image's configuration; `VolumeName` is chosen by the user. Ids are generated
 
 from __future__ import annotations
 
-import re
 from typing import NewType
+
+from engine.aggregates.values import regexp
 
 ContainerID = NewType("ContainerID", str)
 NetworkID = NewType("NetworkID", str)
@@ -19,10 +20,10 @@ ImageID = NewType("ImageID", str)
 DiffID = NewType("DiffID", str)
 ChainID = NewType("ChainID", str)
 
-RESTRICTED_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
+RESTRICTED_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 """The syntax of container and volume names (moby daemon/names.go)."""
 
-SHA256_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+SHA256_DIGEST = regexp.compile(r"sha256:[0-9a-f]{64}")
 
 SHORT_ID_LENGTH = 12
 

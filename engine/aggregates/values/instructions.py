@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import posixpath
-import re
 from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import ContainerConfig, HealthConfig
 from engine.aggregates.values.go_values import duration_ns
 from engine.aggregates.values.ports import parse_port_range
@@ -21,7 +21,9 @@ from engine.aggregates.values.signals import parse_signal
 
 SHELL = ("/bin/sh", "-c")
 
-_VARIABLE = re.compile(r"\$(?:\{([A-Za-z_][A-Za-z0-9_]*)(?::([-+])([^}]*))?\}|([A-Za-z_][A-Za-z0-9_]*))")
+_VARIABLE = regexp.compile(
+    r"'[^']*'|\\.|\$(?:\{([A-Za-z_][A-Za-z0-9_]*)(?::([-+])([^}]*))?\}|([A-Za-z_][A-Za-z0-9_]*))"
+)
 
 
 def apply_instructions(config: ContainerConfig, instructions: Sequence[str]) -> ContainerConfig:
@@ -98,7 +100,7 @@ def _healthcheck(config: ContainerConfig, rest: str) -> ContainerConfig:
 
 
 def _retries(value: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,9}", value) or int(value) < 1:
+    if not regexp.fullmatch(r"[0-9]{1,9}", value) or int(value) < 1:
         raise _invalid("--retries must be at least 1")
     return int(value)
 
@@ -179,7 +181,7 @@ def _json_form(text: str) -> tuple[str, ...] | None:
 
 def _pairs(what: str, text: str, environment: Mapping[str, str]) -> dict[str, str]:
     """Parse `a=b c="d e"`, or the old form `a the rest`."""
-    first = re.split(r"\s", text, maxsplit=1)[0]
+    first = regexp.compile(r"\s").split(text, maxsplit=1)[0]
     if "=" not in first:
         name, _, value = text.partition(" ")
         if not value.strip():
@@ -198,7 +200,7 @@ def _pairs(what: str, text: str, environment: Mapping[str, str]) -> dict[str, st
 
 def _raw_words(text: str) -> list[str]:
     """Split at white space outside quotes. Keeps quotes and backslashes."""
-    return re.findall(r"""(?:\\.|"(?:\\.|[^"\\])*"|'[^']*'|[^\s"'\\])+""", text)
+    return regexp.findall(r"""(?:\\.|"(?:\\.|[^"\\])*"|'[^']*'|[^\s"'\\])+""", text)
 
 
 def _words(text: str) -> list[str]:
@@ -208,22 +210,24 @@ def _words(text: str) -> list[str]:
 def _unquoted(word: str) -> str:
     """Remove quotes and escapes as a shell does."""
 
-    def plain(match: re.Match[str]) -> str:
-        if match[1] is not None:
+    def plain(match: regexp.Match) -> str:
+        if match.has(1):
             return match[1]
-        if match[2] is not None:
-            return re.sub(r'\\(["\\$])', r"\1", match[2])
+        if match.has(2):
+            return regexp.sub(r'\\(["\\$])', lambda escaped: escaped[1], match[2])
         return match[3]
 
-    return re.sub(r"""\\(.)|"((?:\\.|[^"\\])*)"|'([^']*)'""", plain, word)
+    return regexp.sub(r"""\\(.)|"((?:\\.|[^"\\])*)"|'([^']*)'""", plain, word)
 
 
 def _expand(text: str, environment: Mapping[str, str]) -> str:
     """Expand `$name`, `${name}`, `${name:-default}`, `${name:+other}`, except in single quotes and after a
     backslash."""
 
-    def value(match: re.Match[str]) -> str:
+    def value(match: regexp.Match) -> str:
         name = match[1] or match[4]
+        if not name:
+            return match[0]
         found = environment.get(name, "")
         if match[2] == "-":
             return found or match[3]
@@ -231,8 +235,7 @@ def _expand(text: str, environment: Mapping[str, str]) -> str:
             return match[3] if found else ""
         return found
 
-    parts = re.split(r"('[^']*'|\\.)", text)
-    return "".join(part if index % 2 else _VARIABLE.sub(value, part) for index, part in enumerate(parts))
+    return _VARIABLE.sub(value, text)
 
 
 def _environment(config: ContainerConfig) -> dict[str, str]:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 import urllib.parse
 from collections.abc import Mapping
 
 from engine.aggregates.values import go_values as go
+from engine.aggregates.values import regexp
 from engine.aggregates.values.patterns import compiled
 from engine.aggregates.values.regexp import Pattern
 
@@ -32,7 +32,7 @@ def flag(options: Options, name: str, *, default: bool = False) -> bool:
 
 def multiline_pattern(options: Options) -> Pattern | None:
     """Return what the first line of an event has, if events have several lines."""
-    dated = re.sub("%(.)", lambda code: f"(?:{_STRFTIME.get(code[1], '')})", options.get(_DATETIME, ""))
+    dated = regexp.sub("%(.)", lambda code: f"(?:{_STRFTIME.get(code[1], '')})", options.get(_DATETIME, ""))
     text = dated or options.get(_MULTILINE)
     return compiled(text) if text else None
 
@@ -43,7 +43,7 @@ def check_awslogs(options: Options) -> None:
     for name in ("awslogs-create-group", "awslogs-create-stream"):
         flag(options, name)
     for name in ("awslogs-force-flush-interval-seconds", "awslogs-max-buffered-events"):
-        if not re.fullmatch(r"0{0,9}[1-9][0-9]{0,17}", options.get(name) or "1"):
+        if not regexp.fullmatch(r"0{0,9}[1-9][0-9]{0,17}", options.get(name) or "1"):
             raise ValueError(f"must specify a positive integer for log opt '{name}': {options[name]}")
     if _DATETIME in options and _MULTILINE in options:
         raise ValueError(f"you cannot configure log opt '{_DATETIME}' and '{_MULTILINE}' at the same time")
@@ -61,7 +61,7 @@ def check_splunk(options: Options) -> None:
     url = urllib.parse.urlsplit(options.get("splunk-url", "https://any"))
     if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query or url.fragment:
         raise ValueError("splunk: expected format scheme://dns_name_or_ip:port for splunk-url")
-    if not re.fullmatch(r"[!-~]+", options.get("splunk-token", "any")):
+    if not regexp.fullmatch(r"[!-~]+", options.get("splunk-token", "any")):
         raise ValueError("splunk: splunk-token must be one word of ASCII")
     for name in ("insecureskipverify", "gzip", "index-acknowledgment", "verify-connection"):
         flag(options, f"splunk-{name}")

@@ -8,8 +8,8 @@ loggerutils/log_tag.go, templates.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Mapping
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -104,6 +104,13 @@ def _pad(text: str, before: int, after: int) -> str:
     return " " * before + text + " " * after if text else text
 
 
+def _title(text: str) -> str:
+    """Capitalise the first letter of each word, as Go's strings.Title."""
+    return "".join(
+        letter if before.isalnum() or before == "_" else letter.upper() for before, letter in pairwise(f" {text}")
+    )
+
+
 def _index(container: Any, key: Any) -> Any:
     return container.get(key, "") if isinstance(container, Mapping) else container[key]
 
@@ -112,7 +119,7 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "json": lambda value: json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True),
     "split": lambda text, separator: text.split(separator),
     "join": lambda items, separator: joined(items, separator),
-    "title": lambda text: re.sub(r"\b[a-z]", lambda match: match[0].upper(), text),
+    "title": _title,
     "lower": lambda text: text.lower(),
     "upper": lambda text: text.upper(),
     "pad": _pad,

@@ -8,7 +8,6 @@ Sources: OCI image-spec manifest.md, image-index.md, config.md; distribution man
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
@@ -17,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import ContainerConfig
 from engine.aggregates.values.descriptor import (
     DOCKER_CONFIG,
@@ -54,7 +54,7 @@ _OCI_NAMES = {
 }
 _OCI_ONLY = frozenset({*_OCI_NAMES.values(), DOCKER_LAYER_ZSTD})
 
-_RFC3339 = re.compile(
+_RFC3339 = regexp.compile(
     r"(?P<seconds>\d{4}-\d{2}-\d{2}[Tt]\d{2}:\d{2}:\d{2})(?:\.(?P<fraction>\d{1,9}))?(?P<zone>[Zz]|[+-]\d{2}:\d{2})"
 )
 

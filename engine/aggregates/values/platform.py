@@ -6,11 +6,10 @@ and the vector of compatible variants).
 
 from __future__ import annotations
 
-import re
-
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 
 _ARCHITECTURES = {
     "x86_64": ("amd64", ""),
@@ -25,7 +24,7 @@ _ARCHITECTURES = {
     "armv7l": ("arm", "v7"),
     "armv6l": ("arm", "v6"),
 }
-_COMPONENT = re.compile(r"[A-Za-z0-9_.-]+")
+_COMPONENT = regexp.compile(r"[A-Za-z0-9_.-]+")
 _KNOWN = frozenset(
     {"386", "amd64", "arm", "arm64", "loong64", "mips", "mips64", "mips64le", "mipsle", "ppc64", "ppc64le"}
     | {"riscv64", "s390x", "sparc64", "wasm"}
@@ -93,7 +92,7 @@ def fallbacks(wanted: Platform) -> tuple[Platform, ...]:
 def _level(variant: str) -> int:
     """Return 7 for `v7`. Returns 0 without a level, and for one of three digits or more, because `fallbacks` makes a
     candidate for each level below."""
-    match = re.fullmatch(r"v([0-9]{1,2})", variant, re.ASCII)
+    match = regexp.fullmatch(r"v([0-9]{1,2})", variant)
     return int(match[1]) if match else 0
 
 

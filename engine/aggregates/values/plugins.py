@@ -5,19 +5,19 @@ Source: moby api/types/plugin, daemon/pkg/plugin/backend_linux.go (computePrivil
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.go_json import fold
 
 CONFIG_MEDIA_TYPE = "application/vnd.docker.plugin.v1+json"
 CONFIG_BYTES_MAX = 1 << 16
-_SOCKET = re.compile(r"\w[\w.-]{0,63}", re.ASCII)
-_TYPE = re.compile(r"[\w.-]+\.([\w-]+)/[\w.]+")
+_SOCKET = regexp.compile(r"\w[\w.-]{0,63}")
+_TYPE = regexp.compile(r"[\w.-]+\.([\w-]+)/[\w.]+")
 
 
 class _Part(msgspec.Struct, frozen=True, rename="pascal"):

@@ -5,11 +5,10 @@ Owns parsing, normalising and the familiar form. Source: distribution/reference 
 
 from __future__ import annotations
 
-import re
-
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 
 DEFAULT_DOMAIN = "docker.io"
 LEGACY_DEFAULT_DOMAIN = "index.docker.io"
@@ -23,11 +22,11 @@ _COMPONENT = r"[a-z0-9]+(?:(?:[._]|__|[-]+)[a-z0-9]+)*"
 _PATH = rf"{_COMPONENT}(?:/{_COMPONENT})*"
 _TAG = r"[\w][\w.-]{0,127}"
 _DIGEST = r"[A-Za-z][A-Za-z0-9]*(?:[-_+.][A-Za-z][A-Za-z0-9]*)*:[0-9a-fA-F]{32,}"
-_REFERENCE = re.compile(rf"(?P<name>[^@]+?)(?::(?P<tag>{_TAG}))?(?:@(?P<digest>{_DIGEST}))?", re.ASCII)
-_DOMAIN_ONLY = re.compile(_DOMAIN, re.ASCII)
-_PATH_ONLY = re.compile(_PATH, re.ASCII)
-TAG = re.compile(_TAG, re.ASCII)
-_HEX64 = re.compile(r"[a-f0-9]{64}")
+_REFERENCE = regexp.compile(rf"(?P<name>[^@]+?)(?::(?P<tag>{_TAG}))?(?:@(?P<digest>{_DIGEST}))?")
+_DOMAIN_ONLY = regexp.compile(_DOMAIN)
+_PATH_ONLY = regexp.compile(_PATH)
+TAG = regexp.compile(_TAG)
+_HEX64 = regexp.compile(r"[a-f0-9]{64}")
 
 
 class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):

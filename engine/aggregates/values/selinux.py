@@ -7,17 +7,17 @@ opencontainers/selinux (InitLabels).
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import HostConfig
 
 CATEGORIES = 1024
 _PARTS = ("user", "role", "type", "level")
-_OPTION = re.compile(r"(?:user|role|type|filetype):[\w.-]{1,255}|level:[\w.,:-]{1,1024}", re.ASCII)
+_OPTION = regexp.compile(r"(?:user|role|type|filetype):[\w.-]{1,255}|level:[\w.,:-]{1,1000}")
 """Labels become options of mounts, so they must have no quotes."""
 
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
-
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 
 _NAMES = (
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU URG "
@@ -12,7 +11,7 @@ _NAMES = (
 ).split()
 NUMBERS: dict[str, int] = {name: number for number, name in enumerate(_NAMES, start=1)}
 NUMBERS |= {"CLD": 17, "IOT": 6, "POLL": 29, "UNUSED": 31, "RTMIN": 34, "RTMAX": 64}
-_REALTIME = re.compile(r"RTM(IN\+|AX-)(\d{1,2})")
+_REALTIME = regexp.compile(r"RTM(IN\+|AX-)(\d{1,2})")
 SIGNAL_MAX = 64
 SIGKILL, SIGTERM = 9, 15
 

@@ -12,18 +12,18 @@ import functools
 import hashlib
 import ipaddress
 import itertools
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 
 DEFAULT_NETWORK = "bridge"
 """The network of containers that request none."""
 IPNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
-_MAC = re.compile(r"[0-9a-fA-F]{2}(?:([:-])[0-9a-fA-F]{2}(?:\1[0-9a-fA-F]{2}){4})")
+_MAC = regexp.compile(r"[0-9a-fA-F]{2}(?:(?::[0-9a-fA-F]{2}){5}|(?:-[0-9a-fA-F]{2}){5})")
 
 
 class Pool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -5,15 +5,16 @@ from __future__ import annotations
 import itertools
 import json
 import operator
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 from urllib.parse import quote_plus
 
+from engine.aggregates.values import regexp
+
 TEXT_LENGTH_MAX = 8 << 20
 _HTML = str.maketrans({"\0": "\ufffd", '"': "&#34;", "'": "&#39;", "&": "&amp;", "<": "&lt;", ">": "&gt;"})
-_VERB = re.compile(r"%([-0]?)([0-9]{0,3})(.?)")
+_VERB = regexp.compile(r"%([-0]?)([0-9]{0,3})(.?)")
 
 
 def printed(value: object) -> str:
@@ -58,14 +59,17 @@ def _print(*values: object) -> str:
 
 
 def _formatted(form: str, values: list[object]) -> Iterator[str]:
+    for index, piece in enumerate(form.split("%%")):
+        yield "%" if index else ""
+        yield from _formatted_piece(piece, values) if "%" in piece else (piece,)
+
+
+def _formatted_piece(form: str, values: list[object]) -> Iterator[str]:
     position = 0
     for match in _VERB.finditer(form):
         flag, width, verb = match.groups()
         yield form[position : match.start()]
         position = match.end()
-        if verb == "%":
-            yield verb
-            continue
         if not values or type(values[0]) is not {"s": str, "q": str, "d": int, "t": bool, "v": type(values[0])}.get(
             verb
         ):

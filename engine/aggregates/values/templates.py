@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import enum
 import itertools
-import re
 from collections import ChainMap
 from collections.abc import Callable, Generator, Iterable, Mapping, MutableMapping, Sequence, Sized
 from typing import NamedTuple
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.template_functions import BUILTINS, printed
 
 ACTIONS_MAX, ACTION_LENGTH_MAX = 4096, 4096
@@ -23,21 +23,23 @@ RUN_DEPTH_MAX = 100
 """Of blocks and of calls of named templates together."""
 STEPS_MAX = 50_000
 """Tokens that are evaluated, and turns of loops."""
-_HEAD = re.compile(
+_HEAD = regexp.compile(
     r"\s*(?P<otherwise>else\b\s*)?(?P<keyword>(?:if|with|range|end)\b)?"
     r"(?:\s*(?P<names>\$\w*(?:\s*,\s*\$\w*)?)\s*(?P<sign>:?=))?"
 )
-_NAMING = re.compile(r"""\s*(?P<keyword>define|template|block)\b\s*(?P<name>"(?:\\.|[^"\\])*"|`[^`]*`)?""")
-_ACTION = re.compile(
-    r"""\{\{(?P<left>-\ )?(?P<body>(?>/\*.*?\*/|"(?:\\.|[^"\\])*"|`[^`]*`|(?!\}\}|/\*)[^"`])*?)"""
-    r"""(?P<right>\ -)?\}\}""",
-    re.DOTALL,
+_NAMING = regexp.compile(r"""\s*(?P<keyword>define|template|block)\b\s*(?P<name>"(?:\\.|[^"\\])*"|`[^`]*`)?""")
+_COMMENT = r"/\*(?:[^*]|\*+[^*/])*\*+/"
+_ACTION = regexp.compile(
+    r"(?s)\{\{(?P<left>- )?"
+    rf"""(?P<body>(?:{_COMMENT}|"(?:\\.|[^"\\])*"|`[^`]*`|[^"`])*?)"""
+    r"(?P<right> -)?\}\}"
 )
-_TOKEN = re.compile(
-    r"""\s*(?:(?P<string>"(?:\\.|[^"\\])*"|`[^`]*`)|(?P<number>[+-]?\d{1,19}(?!\d)(?:\.\d+)?)|(?P<fields>(?:\.[A-Za-z_]\w*)+)"""
-    r"""|(?P<name>[A-Za-z_]\w*)|(?P<variable>\$\w*(?:\.[A-Za-z_]\w*)*)|(?P<mark>[|().,]))""",
-    re.VERBOSE,
+_TOKEN = regexp.compile(
+    r"""\s*(?:(?P<string>"(?:\\.|[^"\\])*"|`[^`]*`)|(?P<number>[+-]?\d+(?:\.\d+)?)|(?P<fields>(?:\.[A-Za-z_]\w*)+)"""
+    r"""|(?P<name>[A-Za-z_]\w*)|(?P<variable>\$\w*(?:\.[A-Za-z_]\w*)*)|(?P<mark>[|().,]))"""
 )
+_TOKEN_KINDS = ("string", "number", "fields", "name", "variable", "mark")
+_DIGITS_MAX = 19
 Call = Callable[..., object]
 
 
@@ -110,19 +112,20 @@ class Template:
     def _parse(self, text: str) -> None:
         position, trim, line, line_start = 0, False, 1, 0
         actions = itertools.count(1)
-        while (start := text.find("{{", position)) >= 0 and (
-            match := _ACTION.match(text, start, start + ACTION_LENGTH_MAX)
-        ):
+        while (start := text.find("{{", position)) >= 0:
+            match = _ACTION.match(text[start : start + ACTION_LENGTH_MAX])
+            if match is None or _is_open_comment(match["body"]):
+                break
             if next(actions) > ACTIONS_MAX:
                 raise self.complain(line, f"more than {ACTIONS_MAX} actions")
             line += text.count("\n", position, start)
             line_start = text.rfind("\n", position, start) + 1 or line_start
-            before = text[position : match.start()]
+            before = text[position:start]
             before = before.lstrip() if trim else before
             self._add(before.rstrip() if match["left"] else before)
-            position, trim = match.end(), bool(match["right"])
+            position, trim = start + match.end(), bool(match["right"])
             if not match["body"].strip().startswith("/*"):
-                self._parse_action(match["body"], line, match.start("body") - line_start)
+                self._parse_action(match["body"], line, start + match.start("body") - line_start)
             line += match["body"].count("\n")
         rest = text[position:]
         if "{{" in rest:
@@ -162,7 +165,7 @@ class Template:
         if len(self._open) > DEPTH_MAX:
             raise self.complain(line, f"more than {DEPTH_MAX} nested blocks")
 
-    def _parse_naming(self, naming: re.Match[str], line: int, column: int) -> None:
+    def _parse_naming(self, naming: regexp.Match, line: int, column: int) -> None:
         keyword, rest = naming["keyword"], naming.string[naming.end() :].strip()
         head = _HEAD.match(naming.string, naming.end())
         assert head is not None, "all its parts are optional"
@@ -277,10 +280,10 @@ class Template:
 class _Action:
     """The text between `{{` and `}}`: tokens, checked when parsed and evaluated when executed."""
 
-    def __init__(self, template: Template, head: re.Match[str], line: int, column: int) -> None:
+    def __init__(self, template: Template, head: regexp.Match, line: int, column: int) -> None:
         self._template, self._line, self._column = template, line, column
         self._tokens: list[tuple[str, str, int]] = []
-        self.keyword, self.names = head["keyword"], re.findall(r"\$\w*", head["names"] or "")
+        self.keyword, self.names = head["keyword"], regexp.findall(r"\$\w*", head["names"])
         self._declares = head["sign"] == ":="
         if len(self.names) > 1 and self.keyword != "range":
             raise template.complain(line, "too many declarations in command")
@@ -289,7 +292,9 @@ class _Action:
             match = _TOKEN.match(body, position)
             if match is None:
                 raise template.complain(line, f"unexpected {body[position:].strip()[0]!r} in command")
-            kind = match.lastgroup or ""
+            kind = next(filter(match.has, _TOKEN_KINDS))
+            if kind == "number" and len(match[kind].lstrip("+-").partition(".")[0]) > _DIGITS_MAX:
+                raise template.complain(line, f"unexpected {match[kind][0]!r} in command")
             self._tokens.append((kind, match[kind], match.start(kind)))
             position = match.end()
         if not self._tokens:
@@ -414,6 +419,10 @@ class _Action:
 _Part = str | _Action | _Block | _Inclusion | _Jump
 
 
+def _is_open_comment(body: str) -> bool:
+    return body.lstrip().startswith("/*") and "*/" not in body
+
+
 def _is_blank(parts: Iterable[_Part]) -> bool:
     return all(isinstance(part, str) and (not part or part.isspace()) for part in parts)
 
@@ -422,4 +431,7 @@ def _unquoted(word: str) -> str:
     text = word[1:-1]
     if word[0] == "`":
         return text
-    return re.sub(r"\\(.)", lambda match: {"n": "\n", "t": "\t", "r": "\r"}.get(match[1], match[1]), text)
+    return "\\".join(
+        piece.replace("\\n", "\n").replace("\\t", "\t").replace("\\r", "\r").replace("\\", "")
+        for piece in text.split("\\\\")
+    )

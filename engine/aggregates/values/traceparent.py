@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import re
+from engine.aggregates.values import regexp
 
 EXPORT_SPANS = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 """OTLP's method in gRPC."""
-_HEADER = r"[0-9a-f]{2}-(?!0{32})(?P<trace>[0-9a-f]{32})-(?!0{16})(?P<span>[0-9a-f]{16})-(?P<flags>[0-9a-f]{2})"
+_HEADER = r"[0-9a-f]{2}-(?P<trace>[0-9a-f]{32})-(?P<span>[0-9a-f]{16})-(?P<flags>[0-9a-f]{2})"
 
 
-def traceparent(text: str) -> re.Match[str] | None:
+def traceparent(text: str) -> regexp.Match | None:
     """Return the groups `trace`, `span` and `flags` in hex, or None for an invalid header."""
-    return re.match(_HEADER, text) if text else None
+    match = regexp.match(_HEADER, text) if text else None
+    return match if match and int(match["trace"], 16) and int(match["span"], 16) else None

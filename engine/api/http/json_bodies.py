@@ -7,7 +7,6 @@ Struct, and converted. Error messages are moby's (daemon/server/httputils/httput
 
 from __future__ import annotations
 
-import re
 import typing
 from typing import Any, TypeVar
 
@@ -15,6 +14,7 @@ import msgspec
 import trio
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.go_json import fold
 from engine.api.http.request import EngineRequest
 
@@ -74,7 +74,7 @@ def decode_json(body: bytes, wanted: type[T]) -> T:
 
 def _in_gos_words(message: str, body: bytes) -> str:
     """Translate the most common errors of syntax, which name a position."""
-    found = re.fullmatch(r"JSON is malformed: (.*) \(byte (\d+)\)", message)
+    found = regexp.fullmatch(r"JSON is malformed: (.*) \(byte (\d+)\)", message)
     if found is None or found[1] not in _LOOKING_FOR:
         return message
     character = body[int(found[2]) :][:1].decode(errors="replace")
@@ -120,4 +120,4 @@ def is_json(content_type: str) -> bool:
 
 def _has_body(request: EngineRequest) -> bool:
     length = request.headers.get("Content-Length", "")
-    return "Transfer-Encoding" in request.headers or bool(re.fullmatch(r"0*[1-9][0-9]*", length))
+    return "Transfer-Encoding" in request.headers or bool(regexp.fullmatch(r"0*[1-9][0-9]*", length))

@@ -6,13 +6,13 @@ import contextlib
 import functools
 import os
 import pwd
-import re
 import secrets
 import socket
 import struct
 from collections.abc import Iterable
 from typing import Any
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
 from engine.printable import printable
@@ -21,7 +21,7 @@ SO_PEERGROUPS = 59
 NOBODY_LOGGED_IN = 0xFFFFFFFF
 _WRAPPERS = frozenset({"docker", "doas", "find", "flock", "parallel", "runuser", "sudo", "time", "timeout", "xargs"})
 _WRAPPERS_MAX = 4
-_ADDRESS = re.compile(r"[0-9a-fA-F.:]{2,45}")
+_ADDRESS = regexp.compile(r"[0-9a-fA-F.:]{2,45}")
 _SCRIPT_DESCRIPTORS = {"bash": (255,), "dash": (10,), "sh": (10, 255)}
 """Where shells keep their script open."""
 

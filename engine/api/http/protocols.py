@@ -13,7 +13,6 @@ Differences from hypercorn:
 from __future__ import annotations
 
 import functools
-import re
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -37,12 +36,13 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ASGIReceiveEvent, ASGISendEvent, ConnectionState, Scope
 from hypercorn.utils import parse_socket_addr
 
+from engine.aggregates.values import regexp
 from engine.api.http.app import EngineApp
 from engine.api.http.errors import log_interruption
 from engine.errors import Fault, PortError
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
-_ABSOLUTE = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
+_ABSOLUTE = regexp.compile(r"(?i)https?://[^/?#]*")
 INBOX_BYTES_MAX = 1 << 18
 HEAD_BYTES_MAX = 1 << 20
 """As in net/http: one header can have the credentials of many registries."""
@@ -360,7 +360,7 @@ def _response(status: int, fields: tuple[tuple[bytes, bytes], ...]) -> h11.Respo
 def origin_form(target: bytes) -> bytes:
     """Return path and query of a request target. Clients that use a proxy send a complete URL, which every server must
     accept (RFC 9112, 3.2.2)."""
-    absolute = _ABSOLUTE.match(target)
+    absolute = None if target.startswith(b"/") else _ABSOLUTE.match(target.decode("latin-1"))
     if absolute is None:
         return target
     rest = target[absolute.end() :].partition(b"#")[0]

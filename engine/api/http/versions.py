@@ -5,9 +5,8 @@ Each route handles the differences between versions itself, with `request.api_ve
 
 from __future__ import annotations
 
-import re
-
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 
 ENGINE_VERSION = "0.1.0"
 API_VERSION_MAX = (1, 56)
@@ -15,8 +14,8 @@ API_VERSION_MIN = (1, 24)
 
 ApiVersion = tuple[int, int]
 
-_PREFIX = re.compile(r"/v(?P<version>[0-9.]+)(?P<path>/.*)", re.ASCII | re.DOTALL)
-_NUMBER = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})", re.ASCII)
+_PREFIX = regexp.compile(r"(?s)/v(?P<version>[0-9.]+)(?P<path>/.*)")
+_NUMBER = regexp.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
 
 
 def render(version: ApiVersion) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
@@ -12,6 +11,7 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.log_files import LogFile
 from engine.api.context import ApiContext
 from engine.api.http.hijack import stream_content_type
@@ -55,7 +55,7 @@ def log_query(query: Query, now_ns: int) -> LogQuery:
         raise Rejected(Reason.INVALID, "must specify at least one of 'stdout' or 'stderr'")
     tail = query.text("tail")
     # moby treats any value that is not a number as "all"
-    lines = int(tail) if re.fullmatch(r"[0-9]{1,18}", tail) else ALL_LINES
+    lines = int(tail) if regexp.fullmatch(r"[0-9]{1,18}", tail) else ALL_LINES
     until_ns = query.moment("until", now_ns=now_ns) or 0
     return LogQuery(
         stdout=stdout,

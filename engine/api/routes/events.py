@@ -7,7 +7,6 @@ message, and each message then has its `cursor`. `Accept: text/event-stream` sel
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -20,6 +19,7 @@ from quart import Blueprint, Response
 from engine.aggregates.catalog import CURSOR
 from engine.aggregates.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.request import EngineRequest, current_request
@@ -123,7 +123,7 @@ def cursor_of(text: str) -> int | None:
     """Return None if there is none. Raises Rejected for an invalid cursor."""
     if not text:
         return None
-    if not re.fullmatch(r"[0-9]{1,19}", text, re.ASCII):
+    if not regexp.fullmatch(r"[0-9]{1,19}", text):
         raise Rejected(Reason.INVALID, f"invalid cursor {text!r}: a message's number is wanted")
     return int(text)
 

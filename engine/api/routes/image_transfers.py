@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from quart import Blueprint, Response
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.platform import Platform
 from engine.api.context import ApiContext
 from engine.api.http.request import request
@@ -18,7 +17,7 @@ from engine.planning.image_references import pull_reference, push_reference, tag
 from engine.planning.image_requests import ImportRequest, LoadRequest, PullRequest, PushRequest
 
 TAR = "application/x-tar"
-_ESCAPED_HOST = re.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
+_ESCAPED_HOST = regexp.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
 """A URL with escaped ASCII in its host, which was probably a path. Source: Go's net/url."""
 NO_CREDENTIALS = "no basic auth credentials"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import cast
@@ -13,6 +12,7 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.manifest import ImageIndex, parse_manifest
 from engine.aggregates.values.reference import (
@@ -142,6 +142,6 @@ def _stars(filters: Filters) -> int:
 
 
 def _number(text: str, refusal: str) -> int:
-    if not re.fullmatch(r"[+-]?[0-9]{1,18}", text):
+    if not regexp.fullmatch(r"[+-]?[0-9]{1,18}", text):
         raise Rejected(Reason.INVALID, f'{refusal}: strconv.Atoi: parsing "{text}": invalid syntax')
     return int(text)

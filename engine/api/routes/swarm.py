@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -10,6 +9,7 @@ from quart import Blueprint, Response, after_this_request
 from quart.typing import ResponseTypes
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.api.context import ApiContext, Swarm, SwarmManager
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
@@ -122,7 +122,7 @@ async def _mark_stale(response: ResponseTypes) -> ResponseTypes:
 def version_of(query: Query, kind: str) -> int:
     """The version that the update is based on. Raises Rejected with Docker's message."""
     text = query.text("version")
-    if not re.fullmatch(r"[0-9]{1,19}", text, re.ASCII):
+    if not regexp.fullmatch(r"[0-9]{1,19}", text):
         words = f"invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": invalid syntax"
         raise Rejected(Reason.INVALID, words)
     return int(text)

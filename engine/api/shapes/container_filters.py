@@ -6,11 +6,11 @@ daemon/list.go.
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import TASK_LABEL
 from engine.api.filters import Filters
 from engine.api.shapes.containers import ports_rows, status_of
@@ -36,7 +36,7 @@ ACCEPTED = frozenset(
 )
 STATUSES = ("created", "running", "paused", "restarting", "removing", "exited", "dead")
 PORT_MAX = 65535
-_PORT = re.compile(r"[0-9]{1,5}")
+_PORT = regexp.compile(r"[0-9]{1,5}")
 HEALTHS = ("none", "starting", "healthy", "unhealthy")
 
 
@@ -123,7 +123,7 @@ class ContainerFilter:
         return wanted
 
     def _number(self, value: str) -> int:
-        if not re.fullmatch(r"[+-]?[0-9]{1,18}", value):
+        if not regexp.fullmatch(r"[+-]?[0-9]{1,18}", value):
             words = f'strconv.Atoi: parsing "{value}": invalid syntax'
             raise Rejected(Reason.INVALID, f"invalid filter 'exited={value}': {words}")
         return int(value)

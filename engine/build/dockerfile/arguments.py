@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Mapping
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.build.dockerfile.errors import Fault
 from engine.build.dockerfile.text import SPACES, quoted
 
-_BLANKS = re.compile(r"[\t\v\f\r ]+")
+_BLANKS = regexp.compile(r"[\t\v\f\r ]+")
 
 
 class Arguments(msgspec.Struct, frozen=True, kw_only=True):
@@ -179,7 +179,7 @@ def _json_or_blank_separated(text: str, escape: str) -> Arguments:
 
 def _health(text: str, escape: str) -> Arguments:
     """`NONE`, or `CMD` and a command in either form."""
-    kind, *rest = re.split(f"[{SPACES}]+", text, maxsplit=1)
+    kind, *rest = regexp.compile(f"[{SPACES}]+").split(text, maxsplit=1)
     if not rest or not rest[0]:
         return Arguments(values=(kind,))
     command = _json_or_whole(rest[0], escape)

@@ -6,7 +6,6 @@ Methods that are generators yield questions to the caller (interface.py). Source
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -339,7 +338,7 @@ def _listed(texts: Sequence[str]) -> str:
     if not texts:
         return ""
     listed = json.dumps(list(texts), ensure_ascii=False, separators=(",", ":"))
-    return re.sub("[<>&\u2028\u2029]", lambda match: f"\\u{ord(match[0]):04x}", listed)
+    return listed.translate({code: f"\\u{code:04x}" for code in map(ord, "<>&\u2028\u2029")})
 
 
 def _followed(paths: Iterable[str]) -> tuple[str, ...]:

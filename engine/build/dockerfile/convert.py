@@ -6,13 +6,13 @@ RUN is in run.py, ADD and COPY are in transfer.py. Source: BuildKit's frontend/d
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
 import msgspec
 
 from engine.aggregates.decider import Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import HealthConfig
 from engine.aggregates.values.signals import parse_signal
 from engine.build.dockerfile import lint, platforms
@@ -49,10 +49,10 @@ from engine.build.ignore import Matcher
 from engine.build.operations import NONE, File, FileAction, MakeDirectory
 from engine.build.paths import join
 
-_SECRET = re.compile(
-    r"(?:_|^)(?:apikey|auth|credential|credentials|key|password|pword|passwd|secret|token)(?:_|$)", re.IGNORECASE
+_SECRET = regexp.compile(
+    r"(?i)(?:_|^)(?:apikey|auth|credential|credentials|key|password|pword|passwd|secret|token)(?:_|$)"
 )
-_HARMLESS = re.compile(r"(?:_|^)(?:public|file|version)(?:_|$)", re.IGNORECASE)
+_HARMLESS = regexp.compile(r"(?i)(?:_|^)(?:public|file|version)(?:_|$)")
 
 
 def convert(conversion: Conversion, is_all: bool = False) -> Generator[Question, Any, StageState]:

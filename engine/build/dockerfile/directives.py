@@ -7,16 +7,16 @@ An unknown directive ends the search, and so does any other line.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.build.dockerfile.errors import Fault, Ranges, lines
 from engine.build.dockerfile.text import SPACES
 
 _KNOWN = frozenset({"syntax", "escape", "check"})
-_DIRECTIVE = re.compile(r"([a-zA-Z][a-zA-Z0-9]*)[\t\n\f\r ]*=[\t\n\f\r ]*(.+?)[\t\n\f\r ]*")
+_DIRECTIVE = regexp.compile(r"([a-zA-Z][a-zA-Z0-9]*)[\t\n\f\r ]*=[\t\n\f\r ]*(.+?)[\t\n\f\r ]*")
 BOM = b"\xef\xbb\xbf"
 
 

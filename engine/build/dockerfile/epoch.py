@@ -3,10 +3,10 @@ single ADD."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator
 from typing import Any
 
+from engine.aggregates.values import regexp
 from engine.build.dockerfile.errors import Fault
 from engine.build.dockerfile.git import parse_git
 from engine.build.dockerfile.instructions import Arg, Stage, Transfer
@@ -24,7 +24,7 @@ def resolve_epoch(conversion: Conversion) -> Generator[Question, Any, int | None
     text = conversion.options.arguments.get(_NAME, conversion.globals.get(_NAME, ""))
     if not text:
         return None
-    if re.fullmatch(r"[+-]?[0-9]{1,12}", text) and 0 <= int(text) <= _SECONDS_MAX:
+    if regexp.fullmatch(r"[+-]?[0-9]{1,12}", text) and 0 <= int(text) <= _SECONDS_MAX:
         return int(text)
     source, name = yield from _source(conversion, text)
     epoch = (yield ReadTime(source=source, name=name)) if source is not None else None

@@ -5,12 +5,12 @@ Source: BuildKit's frontend/dockerfile/dfgitutil and util/gitutil.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.go_values import boolean
 from engine.build.dockerfile.errors import Fault
 from engine.build.dockerfile.text import quoted
@@ -18,8 +18,8 @@ from engine.build.operations import Source
 from engine.build.paths import join
 
 _SCHEMES = frozenset({"http", "https", "ssh", "git"})
-_PROTOCOL = re.compile(r"([a-zA-Z0-9]+)://")
-_SSH = re.compile(r"([a-zA-Z0-9-_]+)@([a-zA-Z0-9-.]+):(.*?)(?:\?(.*?))?(?:#(.*))?")
+_PROTOCOL = regexp.compile(r"([a-zA-Z0-9]+)://")
+_SSH = regexp.compile(r"([a-zA-Z0-9-_]+)@([a-zA-Z0-9-.]+):(.*?)(?:\?(.*?))?(?:#(.*))?")
 
 
 class GitReference(msgspec.Struct, frozen=True, kw_only=True):

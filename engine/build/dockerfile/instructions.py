@@ -6,11 +6,11 @@ convert.py replaces them when their values are known. Source: BuildKit's fronten
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.config import HealthConfig
 from engine.aggregates.values.go_values import duration_ns
 from engine.build.dockerfile import lint
@@ -21,8 +21,8 @@ from engine.build.dockerfile.mounts import DeviceOptions, mounted_stage, parse_d
 from engine.build.dockerfile.text import SPACES, quoted, suggestion
 
 MILLISECOND_NS = 1_000_000
-_STAGE_NAME = re.compile(r"[a-z][a-z0-9-_.]*")
-_ONBUILD = re.compile(r"^[\t\n\f\r ]*ONBUILD[\t\n\f\r ]*", re.IGNORECASE)
+_STAGE_NAME = regexp.compile(r"[a-z][a-z0-9-_.]*")
+_ONBUILD = regexp.compile(r"(?i)^[\t\n\f\r ]*ONBUILD[\t\n\f\r ]*")
 
 
 class Instruction(msgspec.Struct, frozen=True, kw_only=True):
@@ -445,7 +445,7 @@ def _duration(flags: _Flags, name: str) -> int:
 def _retries(text: str) -> int:
     if not text:
         return 0
-    if not re.fullmatch(r"[+-]?[0-9]+", text):
+    if not regexp.fullmatch(r"[+-]?[0-9]+", text):
         raise Fault(f"strconv.ParseInt: parsing {quoted(text)}: invalid syntax")
     if len(text) > 18 or not -(1 << 31) <= int(text) < 1 << 31:
         raise Fault(f"strconv.ParseInt: parsing {quoted(text)}: value out of range")

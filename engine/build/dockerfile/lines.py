@@ -6,11 +6,11 @@ frontend/dockerfile/parser, whose sample files are rewritten in tests/build/dock
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.build.dockerfile.arguments import Arguments, parse_arguments, split_command
 from engine.build.dockerfile.directives import BOM, DirectiveReader
 from engine.build.dockerfile.errors import Fault, Ranges, lines
@@ -21,7 +21,7 @@ LINE_LENGTH_MAX = 65_535
 INSTRUCTIONS_MAX = 10_000
 LINES_MAX = 100_000
 """Without the lines of heredocs, which take hardly any time."""
-_HEREDOC = re.compile(r"([0-9]*)<<(-?)[\t\n\f\r ]*([^<]*)")
+_HEREDOC = regexp.compile(r"([0-9]*)<<(-?)[\t\n\f\r ]*([^<]*)")
 _WITH_HEREDOCS = frozenset({"add", "copy", "run"})
 _RAW = Rules(raw_quotes=True, keep_unset=True)
 _NO_VARIABLES: Mapping[str, str] = {}
@@ -87,8 +87,6 @@ class _Parser:
         if escape not in ("\\", "`"):
             raise Fault(f"invalid escape token '{escape}' does not match ` or \\")
         self.escape = escape
-        token = re.escape(escape)
-        self._continued = re.compile(rf"(?<!{token}){token}[ \t]*\Z")
 
     def _read(self) -> str | None:
         """Return the next line with its end; None after the last one, and for one that is too long."""
@@ -156,10 +154,10 @@ class _Parser:
         parts: list[str] = []
         has_empty = False
         while True:
-            match = self._continued.search(text)
-            if match is None:
+            trimmed = text.rstrip(" \t")
+            if not trimmed.endswith(self.escape) or trimmed.endswith(2 * self.escape):
                 return "".join((*parts, text)), has_empty
-            parts.append(text[: match.start()])
+            parts.append(trimmed[:-1])
             while True:
                 raw = self._read_code()
                 if raw is None:
@@ -245,4 +243,4 @@ def parse_heredoc(word: str) -> Heredoc | None:
 
 def chomped(content: str) -> str:
     """Return the text without the tabs at the beginning of lines."""
-    return re.sub(r"^\t+", "", content, flags=re.MULTILINE)
+    return "\n".join(line.lstrip("\t") for line in content.split("\n"))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.go_values import binary_bytes, boolean
 from engine.build.dockerfile.errors import Fault
 from engine.build.dockerfile.text import csv_fields, quoted, suggestion
@@ -150,7 +150,7 @@ def _size(key: str, value: str) -> int:
 def _number(name: str, value: str, base: int) -> int:
     """Return an unsigned 32-bit number."""
     digits = "[0-7]{1,20}" if base == 8 else "[0-9]{1,20}"
-    if not re.fullmatch(digits, value) or int(value, base) >= 1 << 32:
+    if not regexp.fullmatch(digits, value) or int(value, base) >= 1 << 32:
         raise Fault(f"invalid value {value} for {name}")
     return int(value, base)
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import ipaddress
-import re
 from collections.abc import Mapping
 from typing import TypeVar
 
 import msgspec
 
 from engine.aggregates.decider import Rejected
+from engine.aggregates.values import regexp
 from engine.aggregates.values.go_values import boolean
 from engine.build.dockerfile import platforms
 from engine.build.dockerfile.errors import Fault
@@ -143,7 +143,7 @@ def _shm_size(text: str) -> int:
 
 def _number(text: str, words: str) -> int:
     """Return a 64-bit integer."""
-    if not re.fullmatch(r"[+-]?[0-9]{1,19}", text) or abs(int(text)) >= 1 << 63:
+    if not regexp.fullmatch(r"[+-]?[0-9]{1,19}", text) or abs(int(text)) >= 1 << 63:
         raise Fault(words.format(quoted(text)))
     return int(text)
 
@@ -198,7 +198,7 @@ def _resources(given: Mapping[str, str]) -> Resources | None:
 def _check_cpus(name: str, text: str) -> None:
     for part in filter(None, (part.strip() for part in text.split(","))):
         first, dash, last = (one.strip() for one in part.partition("-"))
-        numbers = [int(one) if re.fullmatch("[0-9]{1,9}", one) else -1 for one in (first, last if dash else first)]
+        numbers = [int(one) if regexp.fullmatch("[0-9]{1,9}", one) else -1 for one in (first, last if dash else first)]
         if not 0 <= numbers[0] <= numbers[1] <= _CPUS_MAX:
             kind = "range" if dash else "element"
             raise Fault(

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from urllib.parse import unquote
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import platform as values
+from engine.aggregates.values import regexp
 from engine.build.dockerfile.text import quoted
 from engine.build.operations import Platform
 
-_SYSTEM = re.compile(r"([A-Za-z0-9_-]+)(?:\(([A-Za-z0-9_.%-]*)((?:\+[A-Za-z0-9_.%-]+)*)\))?")
-_PART = re.compile(r"[A-Za-z0-9_.-]+")
+_SYSTEM = regexp.compile(r"([A-Za-z0-9_-]+)(?:\(([A-Za-z0-9_.%-]*)((?:\+[A-Za-z0-9_.%-]+)*)\))?")
+_PART = regexp.compile(r"[A-Za-z0-9_.-]+")
 
 
 def parse(text: str, host: Platform) -> Platform:

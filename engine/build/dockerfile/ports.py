@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import ipaddress
-import re
 from collections.abc import Iterable
 
+from engine.aggregates.values import regexp
 from engine.build.dockerfile import lint
 from engine.build.dockerfile.applying import Applying
 from engine.build.dockerfile.errors import Fault
@@ -59,7 +59,7 @@ def _check_address(address: str) -> None:
 
 def _range(text: str, what: str) -> tuple[int, int]:
     first, dash, last = text.partition("-")
-    numbers = [int(one) if re.fullmatch("[0-9]{1,9}", one) else -1 for one in (first, last if dash else first)]
+    numbers = [int(one) if regexp.fullmatch("[0-9]{1,9}", one) else -1 for one in (first, last if dash else first)]
     if not 0 <= numbers[0] <= numbers[1] <= PORT_MAX:
         raise Fault(f"invalid {what}: {text}")
     return numbers[0], numbers[1]

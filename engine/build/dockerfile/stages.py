@@ -7,7 +7,6 @@ stage without a name and instructions. Source: BuildKit's frontend/dockerfile/do
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -15,6 +14,7 @@ import msgspec
 
 from engine.aggregates.decider import Rejected
 from engine.aggregates.values import reference as references
+from engine.aggregates.values import regexp
 from engine.build.dockerfile import lint, platforms
 from engine.build.dockerfile.contexts import SCRATCH, Contexts, NamedContext
 from engine.build.dockerfile.errors import Fault, Ranges
@@ -340,7 +340,7 @@ class Conversion:
 
     def _source(self, name: str, instruction: Instruction) -> StageState:
         """Return a stage by name, or by number for COPY; anything else is an image."""
-        if isinstance(instruction, Transfer) and re.fullmatch(r"[+-]?[0-9]{1,18}", name):
+        if isinstance(instruction, Transfer) and regexp.fullmatch(r"[+-]?[0-9]{1,18}", name):
             if not 0 <= int(name) < len(self.stages):
                 raise Fault(f"invalid stage index {int(name)}")
             return self.stages[int(name)]

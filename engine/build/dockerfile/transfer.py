@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.build.dockerfile import lint
 from engine.build.dockerfile.applying import Applying
 from engine.build.dockerfile.errors import Fault
@@ -22,8 +22,8 @@ from engine.build.operations import NONE, Copy, File, FileAction, MakeFile, Merg
 from engine.build.paths import clean, join
 
 _RAW = Rules(no_quotes=True)
-_SYMBOLIC = re.compile(r"[augo]*(?:[-+=][rstwXxugo]*)+(?:,[augo]*(?:[-+=][rstwXxugo]*)+)*")
-_DIGEST = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[a-zA-Z0-9=_-]+")
+_SYMBOLIC = regexp.compile(r"[augo]*(?:[-+=][rstwXxugo]*)+(?:,[augo]*(?:[-+=][rstwXxugo]*)+)*")
+_DIGEST = regexp.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[a-zA-Z0-9=_-]+")
 _DIGEST_LENGTHS = {"sha256": 64, "sha384": 96, "sha512": 128}
 
 _Piece = tuple[Output | None, Copy]
@@ -126,7 +126,7 @@ def _mode(text: str) -> tuple[int, str]:
     """Return (octal mode, symbolic mode)."""
     if not text:
         return NONE, ""
-    if re.fullmatch("[0-7]{1,20}", text) and int(text, 8) <= 0o7777:
+    if regexp.fullmatch("[0-7]{1,20}", text) and int(text, 8) <= 0o7777:
         return int(text, 8), ""
     if text[0].isdecimal():
         raise Fault(f"invalid chmod parameter: '{text}'. it should be octal string and between 0 and 07777")
@@ -205,7 +205,7 @@ def _check_digest(text: str) -> None:
         raise Fault("unsupported digest algorithm")
     if len(digits) != _DIGEST_LENGTHS[algorithm]:
         raise Fault("invalid checksum digest length")
-    if not re.fullmatch("[0-9a-f]+", digits):
+    if not regexp.fullmatch("[0-9a-f]+", digits):
         raise Fault("invalid checksum digest format")
 
 
@@ -237,7 +237,7 @@ def _files(instruction: Transfer, source: str, common: Copy) -> Copy:
 
 
 def _has_wildcards(path: str) -> bool:
-    return any(one in re.sub(r"\\.", "", path, flags=re.DOTALL) for one in "*?[")
+    return regexp.match(r"(?s)(?:\\.|[^\\*?\[])*[*?\[]", path) is not None
 
 
 def _document(heredoc: Heredoc, common: Copy) -> _Piece:

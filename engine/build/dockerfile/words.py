@@ -10,12 +10,12 @@ RE2.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from functools import lru_cache
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.patterns import compiled
 from engine.aggregates.values.regexp import Pattern
 from engine.build.dockerfile.errors import Fault
@@ -26,7 +26,7 @@ LENGTH_MAX = 1 << 20
 """No process could get a longer value: Linux allows 128 KiB for one variable."""
 
 _SPECIAL = frozenset("@*#?-$!0")
-_HEREDOC = re.compile(r"<<[\t\r ]*")
+_HEREDOC = regexp.compile(r"<<[\t\r ]*")
 """Spaces between `<<` and the name belong to the word."""
 
 
@@ -102,6 +102,7 @@ class _Reader:
 
     def __init__(self, text: str, environment: Mapping[str, str], rules: Rules) -> None:
         self.text = text
+        self._encoded = regexp.Text(text)
         self.position = 0
         self.environment = environment
         self.rules = rules
@@ -110,8 +111,8 @@ class _Reader:
         self.matched: dict[str, None] = {}
         self.unmatched: dict[str, None] = {}
         quotes = "" if rules.no_quotes else "'\""
-        self.plain = re.compile(f"[^{re.escape('$<}/' + quotes + rules.escape)}]+")
-        self.plain_quoted = re.compile(f"[^{re.escape('$' + chr(34) + rules.escape)}]+")
+        self.plain = regexp.compile(f"[^{regexp.escape('$<}/' + quotes + rules.escape)}]+")
+        self.plain_quoted = regexp.compile(f"[^{regexp.escape('$' + chr(34) + rules.escape)}]+")
 
     def peek(self) -> str:
         return self.text[self.position : self.position + 1]
@@ -152,9 +153,9 @@ class _Reader:
             raise Fault(f"unexpected end of statement while looking for matching {stop}")
         return "".join(parts), words.found()
 
-    def _run(self, pattern: re.Pattern[str]) -> str:
+    def _run(self, pattern: regexp.Pattern) -> str:
         """Read letters without a special meaning at once."""
-        match = pattern.match(self.text, self.position)
+        match = pattern.match(self._encoded, self.position)
         if match is None:
             return ""
         self.position = match.end()
@@ -343,7 +344,7 @@ def _prefix_length(value: str, pattern: Pattern) -> int:
 
 def _reversed(pattern: str) -> str:
     """Return the reversed pattern, with escapes still before the escaped character."""
-    return "".join(re.findall(r"\\.|.", pattern, re.DOTALL)[::-1])
+    return "".join(regexp.findall(r"(?s)\\.|.", pattern)[::-1])
 
 
 def _substituted(value: str, pattern: str, replacement: str, every: bool) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -19,12 +18,13 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 
 import trio
 
+from engine.aggregates.values import regexp
 from engine.drivers.ports.repositories import Checkout, Commit, Repository
 from engine.errors import Fault, PortError
 
-_COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
-_CHECKSUM = re.compile(r"[0-9a-fA-F]+")
-_DEFAULT_BRANCH = re.compile(r"^ref: (\S+)\tHEAD$", re.MULTILINE)
+_COMMIT = regexp.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+_CHECKSUM = regexp.compile(r"[0-9a-fA-F]+")
+_DEFAULT_BRANCH = regexp.compile(r"(?m)^ref: (\S+)\tHEAD$")
 _PROXIES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
 _WHOLE_ONLY = ("shallow", "--depth", "not our ref", "unadvertised object")
 """Git's error messages for servers that cannot send single commits."""
@@ -58,7 +58,7 @@ class LinuxRepositories:
         if wanted.submodules:
             await git.run("submodule", "update", "--init", "--recursive", "--depth=1")
         text = await git.run("cat-file", "commit", commit)
-        time = re.search(r"^committer .* ([0-9]{1,10}) \S+$", text, re.MULTILINE)
+        time = regexp.search(r"(?m)^committer .* ([0-9]{1,10}) \S+$", text)
         seconds = int(time[1]) if time else 0
         if wanted.commit_times:
             await trio.to_thread.run_sync(_set_times, directory, seconds * 1_000_000_000)

@@ -7,13 +7,13 @@ import contextlib
 import functools
 import os
 import platform
-import re
 import subprocess
 from pathlib import Path
 
 import msgspec
 import trio
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.linux import apparmor
@@ -212,6 +212,6 @@ def emulated_in(binfmt: Path) -> tuple[str, ...]:
     for path in binfmt.glob("*"):
         with contextlib.suppress(OSError):  # `register` cannot be read
             pattern = r"enabled\n.*\nflags: \w*F\w*\noffset 0\nmagic 7f454c46(..).{26}(....)"
-            if entry := re.match(pattern, path.read_text(errors="replace")):
+            if entry := regexp.match(pattern, path.read_text(errors="replace")):
                 found.add(_ELF_MACHINES.get(" ".join(entry.groups())))
     return tuple(sorted(filter(None, found)))

@@ -6,19 +6,19 @@ The user's arguments determine the columns; only the PID column is required. Sou
 from __future__ import annotations
 
 import contextlib
-import re
 import subprocess
 from collections.abc import Collection, Sequence
 from typing import Any
 
 import trio
 
+from engine.aggregates.values import regexp
 from engine.errors import Fault, PortError
 
 TIMEOUT_S = 10.0
 PORT_TIMEOUT_S = 2.0
-_USER = re.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
-_RENAMED = re.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
+_USER = regexp.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
+_RENAMED = regexp.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
 """A column with another one's header: `-o comm=PID`."""
 
 
@@ -36,7 +36,8 @@ class ProcessTable:
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         """Return {"Titles": [...], "Processes": [[...], ...]}. Raises PortError if `ps` refuses the arguments, or if
         they omit the PID column."""
-        for column, header in _RENAMED.findall(arguments):
+        for renamed in _RENAMED.finditer(arguments):
+            column, header = renamed.groups()
             if column != "pid":
                 raise PortError("top", f'specifying "{column}={header}" is not allowed')
         words = arguments.split(" ")

@@ -7,9 +7,9 @@ Drivers check the features of file systems themselves.
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 
+from engine.aggregates.values import regexp
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import apparmor
 from engine.drivers.linux.network.libnftables import Nftables
@@ -51,7 +51,7 @@ def missing_right(uid: int, capabilities: int) -> str:
 
 
 def missing_kernel(release: str) -> str:
-    numbers = re.match(r"(\d+)\.(\d+)", release)
+    numbers = regexp.match(r"(\d+)\.(\d+)", release)
     if numbers is not None and (int(numbers[1]), int(numbers[2])) < KERNEL_MIN:
         needed = ".".join(map(str, KERNEL_MIN))
         return f"the engine needs Linux {needed} or later, and this is {release}: update the kernel"

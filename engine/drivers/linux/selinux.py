@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 from pathlib import Path
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.selinux import SecurityLabels
 from engine.config.daemon import ConfigError
 from engine.errors import Fault, PortError
@@ -18,6 +18,7 @@ SYSTEM_PATHS = frozenset(
     "/sys /tmp /usr /usr/bin /usr/lib /usr/lib64 /usr/sbin /var /var/lib /var/log".split()
 )
 """The host would stop working with a container's label on these, and so would a login with one on a home."""
+_SETTING = regexp.compile(r'(?m)^\s*(\w+)\s*=\s*"?([^"\s]+)')
 
 
 def usual_labels(root: Path = Path("/")) -> SecurityLabels | None:
@@ -34,7 +35,7 @@ def usual_labels(root: Path = Path("/")) -> SecurityLabels | None:
 
 def _settings(path: Path) -> dict[str, str]:
     try:
-        return dict(re.findall(r'^\s*(\w+)\s*=\s*"?([^"\s]+)', path.read_text(errors="replace"), re.MULTILINE))
+        return {setting[1]: setting[2] for setting in _SETTING.finditer(path.read_text(errors="replace"))}
     except OSError:
         return {}
 

@@ -5,17 +5,17 @@ Source: moby pkg/plugins/discovery.go.
 
 from __future__ import annotations
 
-import re
 import ssl
 from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.go_json import fold
 from engine.errors import PortError
 
-_NAME = re.compile(r"[\w][\w.-]{0,200}", re.ASCII)
+_NAME = regexp.compile(r"[\w][\w.-]{0,200}")
 """Clients choose the name, so it must not lead to a socket elsewhere."""
 FILE_BYTES_MAX = 1 << 16
 

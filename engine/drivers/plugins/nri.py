@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import re
 import socket
 import struct
 import subprocess
@@ -18,6 +17,7 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values import regexp
 from engine.build.wire import M, Message
 from engine.bulkhead import Bulkhead
 from engine.config.daemon import NriConfig
@@ -31,7 +31,7 @@ from engine.sockets.accepting import accept_forever
 
 logger = logging.getLogger("ishmael.nri")
 REGISTRATION_S = 30
-_NAME = re.compile(r"[0-9]{2}-[A-Za-z0-9_.+-]{1,200}")
+_NAME = regexp.compile(r"[0-9]{2}-[A-Za-z0-9_.+-]{1,200}")
 
 
 class _Plugin:

@@ -9,7 +9,6 @@ Source: OCI distribution-spec v1.1, "Pushing blobs", "Pushing a blob in chunks".
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -19,6 +18,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.reference import Reference
 from engine.drivers.ports.registry import Credentials
@@ -30,7 +30,7 @@ OCTETS = "application/octet-stream"
 WHOLE_BYTES_MAX = 4 << 20
 """Blobs up to this size are sent with the request that ends their upload, which saves a round trip."""
 
-_HAVING = re.compile(r"(?:bytes=)?0-([0-9]{1,18})")
+_HAVING = regexp.compile(r"(?:bytes=)?0-([0-9]{1,18})")
 _Source = Callable[[int], AsyncIterator[bytes]]
 
 

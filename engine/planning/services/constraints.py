@@ -6,16 +6,16 @@ Source: swarmkit manager/constraint/constraint.go, manager/scheduler/filter.go.
 from __future__ import annotations
 
 import functools
-import re
 
 from engine.aggregates.node import NodeState, NodeStatus
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import Availability, refused
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.service import Placement
 from engine.aggregates.values.subnet import overlap
 
-_KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE | re.ASCII)
-_VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE | re.ASCII)
+_KEY = regexp.compile(r"(?i)[a-z_][a-z0-9\-_.]+")
+_VALUE = regexp.compile(r"(?i)[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+")
 
 
 @functools.lru_cache(maxsize=256)

@@ -8,13 +8,13 @@ from __future__ import annotations
 import functools
 import ipaddress
 import itertools
-import re
 
 from engine.aggregates.decider import Command, Reason, Rejected
 from engine.aggregates.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.network import NetworkSettings
 from engine.aggregates.node import NodeState
 from engine.aggregates.swarm_network import CreateSwarmNetwork, RemoveSwarmNetwork, SwarmNetworkState, unique_names
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.data_path import ADDRESSES_MAX
 from engine.aggregates.values.ids import NetworkID
@@ -91,7 +91,7 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
     if body.driver != OVERLAY.name:
         return
     mtu = (body.options or {}).get(MTU_OPTION, "1500")
-    require(re.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
+    require(regexp.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
 
 
 def address_space(views: ClusterViews) -> ipam.AddressSpace:
@@ -150,7 +150,8 @@ def _vni(views: ClusterViews, wanted: str) -> int:
     if not wanted:
         return next(vni for vni in itertools.count(FIRST_VNI) if vni not in taken)
     require(
-        re.fullmatch(r"[0-9]{1,8}", wanted) and 0 < int(wanted) < 1 << 24, f'invalid vxlan id value "{wanted}" passed'
+        regexp.fullmatch(r"[0-9]{1,8}", wanted) and 0 < int(wanted) < 1 << 24,
+        f'invalid vxlan id value "{wanted}" passed',
     )
     require(int(wanted) not in taken, f"vxlan id {wanted} is already in use")
     return int(wanted)

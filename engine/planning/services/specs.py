@@ -5,7 +5,6 @@ Messages are those of swarmkit manager/controlapi/service.go and moby daemon/clu
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Sequence
 
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.task import TaskState
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import NodeDescription, refused
 from engine.aggregates.values.config import HealthConfig, Mount
 from engine.aggregates.values.reference import parse
@@ -49,8 +49,8 @@ PREFERENCES_MAX = 32
 CONSTRAINTS_MAX = 128
 SPEC_BYTES_MAX = 1 << 20
 MILLISECOND_NS = 1_000_000
-_DNS_NAME = re.compile(r"[a-zA-Z0-9](?:[-_a-zA-Z0-9]*[a-zA-Z0-9])?")
-_OWNER = re.compile(r"[0-9]{0,9}")
+_DNS_NAME = regexp.compile(r"[a-zA-Z0-9](?:[-_a-zA-Z0-9]*[a-zA-Z0-9])?")
+_OWNER = regexp.compile(r"[0-9]{0,9}")
 
 
 def require(holds: object, words: str) -> None:

@@ -8,12 +8,12 @@ packages/cache, version 2 of the service.
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
 
 import msgspec
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import Digest
 from engine.build.outputs import invalid
@@ -40,7 +40,7 @@ class ActionsStore:
         self._web = web
         self._url = (given.get("url_v2") or given.get("url", "")).rstrip("/")
         self._token = given.get("token", "")
-        if not (self._url and re.fullmatch(r"[!-~]+", self._token)) or given.get("version", "2") != "2":
+        if not (self._url and regexp.fullmatch(r"[!-~]+", self._token)) or given.get("version", "2") != "2":
             raise invalid("a cache of the type gha needs the url and the token of version 2 of the service")
         self._prefix = f"ishmael-index-{given.get('scope', 'buildkit')}#"
         self._export_id = export_id

@@ -5,13 +5,13 @@ The key of a source depends only on its contents: an image's layers, or files.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.image import ImageLayer, ImageState, ImageStatus
+from engine.aggregates.values import regexp
 from engine.aggregates.values.ids import DiffID, ImageID
 from engine.aggregates.values.manifest import Manifest, choose, parse_image_config, parse_manifest
 from engine.aggregates.values.platform import Platform
@@ -34,7 +34,7 @@ from engine.reactors.build.stores import ClientStore, Content, read_document
 from engine.reactors.images.pull import check_config
 from engine.reactors.images.service import Images
 
-_ID = re.compile(r"[0-9a-f]{6,64}")
+_ID = regexp.compile(r"[0-9a-f]{6,64}")
 IMAGE, LAYOUT, LOCAL = "docker-image", "oci-layout", "local"
 INDEXES_MAX = 4
 """Inside each other, in an OCI layout."""

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 from engine.aggregates.values.patterns import compiled
@@ -32,8 +29,3 @@ def test_what_go_refuses_is_refused(pattern: str) -> None:
     """Go's rules apply, even if Python accepts the pattern."""
     with pytest.raises(ValueError):
         compiled(pattern)
-
-
-def test_an_engine_that_is_sent_none_does_not_load_them() -> None:
-    asked = "import sys, engine.bootstrap; print('re2' in sys.modules)"
-    assert subprocess.check_output([sys.executable, "-c", asked], text=True) == "False\n"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from engine.aggregates.container import log_options
@@ -39,4 +38,4 @@ JOURNALD = LinuxLogDriver(log_options.JOURNALD, plan)
 
 def field_name(text: str) -> str:
     """Convert to a valid field name: capitals, digits and underscores, without an underscore at the start."""
-    return re.sub(r"[^A-Z0-9]", "_", "".join(c.upper() if "a" <= c <= "z" else c for c in text)).lstrip("_")
+    return "".join(letter.upper() if letter.isascii() and letter.isalnum() else "_" for letter in text).lstrip("_")

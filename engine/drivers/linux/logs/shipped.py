@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 import zlib
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.container import log_options
+from engine.aggregates.values import regexp
 from engine.aggregates.values.log_servers import LogServer
 from engine.aggregates.values.log_subject import tag
 from engine.drivers.linux.logs.log_driver import LinuxLogDriver
@@ -31,7 +31,7 @@ def plan(log: LogSpec) -> dict[str, Any]:
     """The runtime adds the server's `folder`."""
     tag(log.subject)  # A start that does not wait for the shipper must fail for an invalid tag too.
     command = [sys.executable, "-I", "-S", "-c", _BOOT, import_path()]
-    env = {name: value for name, value in sorted(os.environ.items()) if re.fullmatch(_VARIABLES, name)}
+    env = {name: value for name, value in sorted(os.environ.items()) if regexp.fullmatch(_VARIABLES, name)}
     # An engine that was restarted with other credentials gets a shipper of its own.
     name = f"logs-{zlib.crc32(repr((command, env)).encode()):08x}"
     shipper = {"command": command, "env": env, "hello": msgspec.json.encode((log.driver, log.subject))}

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import ctypes
 import json
-import re
 from typing import Any
 
+from engine.aggregates.values import regexp
 from engine.errors import Fault, PortError
 
 _LIBRARIES = ("libnftables.so.1", "libnftables.so")
-_CHAIN = re.compile(r"^\tchain (\S+) \{\n(.*?)^\t\}$", re.MULTILINE | re.DOTALL)
+_CHAIN = regexp.compile(r"(?ms)^\tchain (\S+) \{\n(.*?)^\t\}$")
 _OUTPUT_JSON = 1 << 4
 
 
@@ -48,7 +48,7 @@ class Nftables:
         self._library.nft_ctx_output_set_flags(self._context, 0)
         return {
             chain: [rule for rule in map(str.strip, body.splitlines()) if not rule.startswith("type ")]
-            for chain, body in _CHAIN.findall(self._run(f"list table {family} {table}"))
+            for chain, body in (chain.groups() for chain in _CHAIN.finditer(self._run(f"list table {family} {table}")))
         }
 
     def _run(self, commands: str) -> str:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import errno
 import ipaddress
 import os
-import re
 from collections.abc import Mapping
 
+from engine.aggregates.values import regexp
 from engine.aggregates.values.bridge_options import BRIDGE_NAME, GATEWAY_MODES, HOST_BINDING, INHIBIT_IPV4, ROUTED, TRUE
 from engine.aggregates.values.cluster import ID_LENGTH
 from engine.aggregates.values.ids import short
@@ -38,10 +38,10 @@ _ICC = "com.docker.network.bridge.enable_icc"
 _MASQUERADE = "com.docker.network.bridge.enable_ip_masquerade"
 _SOURCES = {4: "com.docker.network.host_ipv4", 6: "com.docker.network.host_ipv6"}
 _TRUSTED = "com.docker.network.bridge.trusted_host_interfaces"
-_INTERFACE = re.compile(r'[^\s/:"*]{1,15}')
+_INTERFACE = regexp.compile(r'[^\s/:"*]{1,15}')
 _IPV6_MTU_MIN = 1280
 _DEFAULT_NETWORK_BRIDGE = "docker0"
-VETH = re.compile(r"veth([0-9a-f]{7})")
+VETH = regexp.compile(r"veth([0-9a-f]{7})")
 _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 

@@ -8,7 +8,6 @@ Never uses the host's users.
 from __future__ import annotations
 
 import os
-import re
 import stat
 import time
 from collections import OrderedDict
@@ -17,6 +16,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 import trio
 
+from engine.aggregates.values import regexp
 from engine.drivers.linux.runtime.supervisor import kernel
 from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR
 from engine.drivers.ports.runtime import RootFilesystem
@@ -24,7 +24,7 @@ from engine.errors import Fault, PortError
 from engine.oci.spec import Identity
 
 ID_MAX = 2**31 - 1
-_NUMBER = re.compile(r"[+-]?[0-9]{1,18}")
+_NUMBER = regexp.compile(r"[+-]?[0-9]{1,18}")
 DIGITS_MAX = 19
 LINKS_MAX = 40
 FILE_SIZE_MAX = 8 << 20

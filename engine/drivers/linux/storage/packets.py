@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import marshal
-import re
+import re  # noqa: TID251 - a worker has only the standard library; the expression matches at most ten bytes
 import stat
 from collections.abc import Iterable, Iterator
 

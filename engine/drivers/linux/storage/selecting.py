@@ -6,7 +6,7 @@ Workers import it. The pattern library is imported only if there are patterns.
 from __future__ import annotations
 
 import os
-import re
+import re  # noqa: TID251 - a worker has only the standard library; no expression here has two ways to match
 import stat
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

@@ -6,7 +6,7 @@ As in building.py, the fields come on stdin, and `place` is an empty directory f
 from __future__ import annotations
 
 import base64
-import fnmatch
+import fnmatch  # noqa: TID251 - a worker has only the standard library; names have at most 255 bytes
 import hashlib
 import json
 import os
