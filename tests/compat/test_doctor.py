@@ -157,17 +157,6 @@ def test_stray_links_go_and_what_may_be_somebody_elses_stays(engine: Engine) -> 
     engine.in_namespace("ip", "link", "delete", STRAY_BRIDGE)
 
 
-def test_what_an_older_version_made_is_known_by_the_log(engine: Engine) -> None:
-    """Old versions wrote only the network's id. If the log knows or knew the network, the bridge belongs to this
-    engine."""
-    network = engine.out("network", "create", "old")
-    engine.cli("network", "rm", "old")
-    engine.in_namespace("ip", "link", "add", f"br-{network[:12]}", "type", "bridge")
-    engine.in_namespace("ip", "link", "set", f"br-{network[:12]}", "alias", f"ishmael:{network}")
-    assert found(engine) == {("bridge", "stray")}
-    mend(engine)
-
-
 def add_stray_bridge(engine: Engine) -> None:
     engine.in_namespace("ip", "link", "add", STRAY_BRIDGE, "type", "bridge")
     engine_id = (engine.data_root / "engine-id").read_text()

@@ -3,7 +3,7 @@ because only it knows what it requested from the kernel."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -40,7 +40,6 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     networks: must exist; changing: may exist. endpoints: of running containers without an operation, must exist;
     leased: endpoint ids that may. ports: may be published. volumes: with their options; mounted: used by a running
     container; in_use: may be mounted. recovering: no operation is in progress except those that an earlier engine left.
-    remembers: whether a network is or was in the log.
     """
 
     networks: tuple[NetworkSpec, ...] = ()
@@ -57,7 +56,6 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     layers: frozenset[str] = frozenset()
     leased_layers: frozenset[str] = frozenset()
     recovering: bool = False
-    remembers: Callable[[NetworkID], bool] = lambda _: False
 
 
 class Inspector(Protocol):

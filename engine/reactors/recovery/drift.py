@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 import trio
 
-from engine.aggregates.catalog import NETWORK, PORTS
+from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.drift import ReportDrift, ReportMended, ReportUnmended
 from engine.aggregates.network import NetworkStatus
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
-from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
+from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.ports.drift import Holder, Inspector, Ledger, LiveEndpoint
 from engine.errors import PortError
@@ -190,11 +190,7 @@ class Drift:
             ),
             leased_layers=frozenset(used(self._context)[1]),
             recovering=recovering,
-            remembers=self._remembers,
         )
-
-    def _remembers(self, network_id: NetworkID) -> bool:
-        return self._context.application.state(NETWORK, network_id).status is not NetworkStatus.ABSENT
 
 
 def _made_anyway(difference: Difference) -> bool:

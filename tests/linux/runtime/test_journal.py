@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
-
-import pytest
 
 from engine.drivers.linux.runtime.supervisor.journal import Journal
 
@@ -37,12 +34,3 @@ def test_no_damage_to_a_file_makes_it_another_exit(tmp_path: Path) -> None:
         path.write_bytes(data)
         assert made.read() == [], data
         assert not path.exists(), data
-
-
-@pytest.mark.parametrize("suffix", ["", ".new"])
-def test_a_file_of_an_older_supervisor_is_read(tmp_path: Path, suffix: str) -> None:
-    made = Journal(str(tmp_path))
-    path = tmp_path / f"{'c' * 64}.2{suffix}"
-    path.write_bytes(b"7 0 12345\n")
-    found: list[Any] = made.read()
-    assert found == [EXIT]

@@ -69,23 +69,18 @@ class LinuxNetworkInspector:
                     if str(ipaddress.ip_address(address)) not in have
                 ]
         known = {spec.network_id for spec in (*ledger.networks, *ledger.changing)}
-        for link in self._own(ledger, found):
+        for link in self._own(found):
             mark = marks.mark_of(link)
             if mark is not None and mark.network_id not in known:
                 kind = BRIDGE if link.kind == "bridge" else PARENT_LINK
                 differences.append(_difference(kind, Deviation.STRAY, link.name))
         return differences
 
-    def _own(self, ledger: Ledger, found: dict[str, Link]) -> list[Link]:
-        """Return the links that this engine created for networks: they have its id, or only that of a network that its
-        log knows or knew. All others belong to another owner, whatever their name."""
+    def _own(self, found: dict[str, Link]) -> list[Link]:
+        """Return the links that this engine created for networks. All others belong to somebody else, whatever their
+        name."""
         engine_id = self._kernel.options.engine_id
-        marked = [(link, mark) for link in found.values() if (mark := marks.mark_of(link)) is not None]
-        return [
-            link
-            for link, mark in marked
-            if mark.engine_id == engine_id or (not mark.engine_id and ledger.remembers(mark.network_id))
-        ]
+        return [link for link in found.values() if (mark := marks.mark_of(link)) and mark.engine_id == engine_id]
 
     def _veths(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
         differences: list[Difference] = []
@@ -97,7 +92,7 @@ class LinuxNetworkInspector:
             elif bridge is None or veth.master != bridge.index or not veth.up:
                 words = "it is down or not on its bridge"
                 differences.append(_difference(VETH_PAIR, Deviation.WRONG, name, owner, words))
-        ours = {link.index for link in self._own(ledger, found)}
+        ours = {link.index for link in self._own(found)}
         known = {veth_name(endpoint_id) for endpoint_id in ledger.leased}
         for link in found.values():
             strange = link.kind == "veth" and link.master in ours and link.name not in known

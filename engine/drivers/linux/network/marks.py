@@ -1,8 +1,7 @@
 """Marks on an engine's objects in the kernel, so that other engines on the same host do not change them.
 
-Links have an alias with the ids of the network and the engine. Links of older versions have only the network's id,
-and belong to the engine whose log knows that network. A running engine holds an abstract socket named after its id,
-which disappears with its process.
+Links have an alias with the ids of the network and the engine. A running engine holds an abstract socket named after
+its id, which disappears with its process.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ BETWEEN_TRIES_S = 0.05
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """engine_id: "" if an older version wrote the mark."""
+    """The owner of a link."""
 
     network_id: NetworkID
-    engine_id: str = ""
+    engine_id: str
 
 
 def alias(network_id: NetworkID, engine_id: str) -> str:
-    return f"{_ALIAS}{network_id}:{engine_id}" if engine_id else f"{_ALIAS}{network_id}"
+    return f"{_ALIAS}{network_id}:{engine_id}"
 
 
 def mark_of(link: Link) -> Mark | None:

@@ -272,7 +272,7 @@ class LinuxNetworks:
         data was lost). Raises PortError if another engine uses it."""
         if self._is_anothers(bridge, mark):
             message = (
-                f"the bridge {bridge.name} belongs to another engine ({mark.engine_id or 'of an older version'}): "
+                f"the bridge {bridge.name} belongs to another engine ({mark.engine_id}): "
                 "make a bridge for this one and name it with --bridge, or start it with --bridge=none"
             )
             raise PortError("create", message, fault=Fault.CONFLICT)

@@ -98,7 +98,7 @@ class Connection:
         while True:
             if trio.current_time() - self._used_at >= SPARE_S and not self._waiting:
                 question = self._sequence + 1
-                spare = (await self.request("hello")).get("spare")  # an older supervisor does not say
+                spare = (await self.request("hello"))["spare"]
                 if spare and self._sequence == question and not self._waiting and self._sock is not None:
                     break
             await trio.sleep(SPARE_S / 4)

@@ -96,7 +96,6 @@ class LinuxRuntime:
         self._ends: dict[int, StreamEnd] = {}
         self._filters: dict[bytes, Filter] = {}
         self._leaving = False
-        self._has_gates = False
         self._bulkhead = Bulkhead("connection to the supervisor")
 
     @property
@@ -172,9 +171,8 @@ class LinuxRuntime:
                 )
             )
         self._running = live
-        self._has_gates = "gates" in found  # an older supervisor has none
         for raw in found["running"]:
-            if raw.get("ooms"):  # an older supervisor does not send this field
+            if raw["ooms"]:
                 self._add_oom(OutOfMemory(container_id=raw["container_id"], run=raw["run"], count=raw["ooms"]))
         self._groups.learn({r["container_id"]: r["group"] for r in found["running"] if r["group"]})
         if not first:
@@ -195,8 +193,8 @@ class LinuxRuntime:
         elif kind == "oom":
             self._add_oom(OutOfMemory(**value))
         elif kind == "stream_end":
-            ident, reason, *run = value  # an older supervisor does not send the run
-            self._ends[ident] = StreamEnd(reason=reason, run=run[0] if run else 0)
+            ident, reason, run = value
+            self._ends[ident] = StreamEnd(reason=reason, run=run)
             self._attachments.setdefault(ident, trio.Event()).set()
 
     def _add_exit(self, exit_: Exit) -> None:
@@ -227,7 +225,7 @@ class LinuxRuntime:
         if launch.runtime == "native" and launch.spec.get("hooks"):
             launch = msgspec.structs.replace(launch, runtime=_runtime_for_hooks())
         if prerequisite is not None:
-            if self._has_gates and gate.may_wait(launch):
+            if gate.may_wait(launch):
                 return await gate.start_behind(prerequisite, lambda fd: self._start(launch, fd))
             await prerequisite()
         return await self._start(launch)

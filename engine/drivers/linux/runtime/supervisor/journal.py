@@ -1,8 +1,8 @@
 """Exits on disk, one small file each, from reaping until the engine has them in its log.
 
 File name: `<container id>.<run>[.<exec id>]`. Content: exit code, OOM flag, time in ns, and a checksum, because a wrong
-code would be worse than none. Files of older supervisors have no checksum. If the disk is full, an exit waits in memory
-and is written later; a connected engine gets it anyway.
+code would be worse than none. If the disk is full, an exit waits in memory and is written later; a
+connected engine gets it anyway.
 
 The caller decides whether the exit must survive a power failure at once.
 """
@@ -74,9 +74,8 @@ class Journal:
             try:
                 with open(os.path.join(self.directory, name), "rb") as file:
                     text = file.read()
-                code, oom, finished, *checksum = text.split()
-                told = b"%s %s %s\n" % (code, oom, finished)
-                if text != (_with_checksum(told) if checksum else told):
+                code, oom, finished, _ = text.split()
+                if text != _with_checksum(b"%s %s %s\n" % (code, oom, finished)):
                     raise ValueError(name)
                 if name.endswith(".new"):  # complete, but the supervisor died before it could rename the file
                     os.rename(os.path.join(self.directory, name), os.path.join(self.directory, name[: -len(".new")]))

@@ -253,7 +253,7 @@ class Supervisor:
             if process.started
         ]
         exits = list(self._table.exits.values())
-        return {"running": running, "exits": exits, "starting": self._table.starting, "gates": True}
+        return {"running": running, "exits": exits, "starting": self._table.starting}
 
     def _do_forget(
         self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, run: int, exec_id: str,
