@@ -12,7 +12,7 @@ import codecs
 import enum
 import json
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -295,14 +295,29 @@ def parser() -> argparse.ArgumentParser:
         prog="ishmaeld",
         usage="ishmaeld [OPTION]...",
         allow_abbrev=False,
-        argument_default=argparse.SUPPRESS,
         description="Run the engine. It takes dockerd's options, and the same keys in daemon.json.",
         epilog=COMMANDS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    command.add_argument("--config-file", default=DEFAULT_CONFIG_FILE, help="daemon.json")
-    command.add_argument("--validate", action="store_true", default=False, help="check the configuration and exit")
-    command.add_argument("-v", "--version", action="store_true", default=False, help="print the version and exit")
+    add_engine_options(command)
+    return command
+
+
+def add_engine_options(command: argparse.ArgumentParser, listed: Collection[str] | None = None) -> None:
+    """Add the engine's options to a parser.
+
+    Args:
+        listed: The flags, without dashes, that `--help` lists. None for all that are implemented.
+    """
+
+    def add(*names: str, about: str, **settings: Any) -> None:
+        is_listed = listed is None or names[-1].removeprefix("--") in listed
+        settings.setdefault("default", argparse.SUPPRESS)
+        command.add_argument(*names, help=about if is_listed else argparse.SUPPRESS, **settings)
+
+    add("--config-file", default=DEFAULT_CONFIG_FILE, about="daemon.json")
+    add("--validate", action="store_true", default=False, about="check the configuration and exit")
+    add("-v", "--version", action="store_true", default=False, about="print the version and exit")
     for option in OPTIONS:
         if not option.flag:
             continue
@@ -310,14 +325,11 @@ def parser() -> argparse.ArgumentParser:
         names.append(f"--{option.flag}")
         shown = option.help if option.implemented else argparse.SUPPRESS
         if option.kind is Kind.BOOLEAN:
-            command.add_argument(
-                *names, dest=option.flag, nargs="?", const=True, type=_boolean, metavar="BOOL", help=shown
-            )
+            add(*names, dest=option.flag, nargs="?", const=True, type=_boolean, metavar="BOOL", about=shown)
         elif option.kind in (Kind.TEXT, Kind.NUMBER, Kind.SIZE):
-            command.add_argument(*names, dest=option.flag, metavar=option.kind.name, help=shown)
+            add(*names, dest=option.flag, metavar=option.kind.name, about=shown)
         else:
-            command.add_argument(*names, dest=option.flag, action="append", metavar=option.kind.name, help=shown)
-    return command
+            add(*names, dest=option.flag, action="append", metavar=option.kind.name, about=shown)
 
 
 def load(arguments: argparse.Namespace) -> DaemonConfig:

@@ -46,20 +46,16 @@ def main(arguments: Sequence[str]) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     """The doctor's own options first, then those that say which engine it is about."""
-    command = options.parser()
-    command.prog = f"ishmaeld {COMMAND}"
-    command.usage = f"ishmaeld {COMMAND} [--repair] [--json] [OPTION OF THE ENGINE]..."
-    command.description = "List every difference between the log and the host: kernel, firewall and disk."
-    command.epilog = None
-    engine = command._action_groups[1]
-    engine.title = "options that name the engine, as it was started with"
-    for action in engine._group_actions:
-        if action.dest not in ("config_file", "host", "data-root", "exec-root", "rootless"):
-            action.help = argparse.SUPPRESS
-    own = command.add_argument_group("options")
-    own.add_argument("--repair", action="store_true", default=False, help="make the host as the log says")
-    own.add_argument("--json", action="store_true", default=False, help="one JSON array instead of sentences")
-    command._action_groups.insert(0, command._action_groups.pop())
+    command = argparse.ArgumentParser(
+        prog=f"ishmaeld {COMMAND}",
+        usage=f"ishmaeld {COMMAND} [--repair] [--json] [OPTION OF THE ENGINE]...",
+        description="List every difference between the log and the host: kernel, firewall and disk.",
+        epilog="Name the engine with the options that it was started with.",
+        allow_abbrev=False,
+    )
+    command.add_argument("--repair", action="store_true", help="make the host as the log says")
+    command.add_argument("--json", action="store_true", help="one JSON array instead of sentences")
+    options.add_engine_options(command, listed=("config-file", "host", "data-root", "exec-root", "rootless"))
     return command
 
 

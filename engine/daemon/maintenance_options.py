@@ -20,11 +20,9 @@ ABOUT = {
 
 def parser(name: str) -> argparse.ArgumentParser:
     """Return the parser of a command that takes the engine's options, which its help does not repeat."""
-    command = options.parser()
-    command.usage, command.description = f"ishmaeld {name} [OPTION OF THE ENGINE]...", ABOUT[name]
-    command.epilog, command.formatter_class = None, argparse.HelpFormatter
-    for action in command._actions:
-        action.help = argparse.SUPPRESS
+    command = argparse.ArgumentParser(prog="ishmaeld", description=ABOUT[name], allow_abbrev=False)
+    command.usage = f"ishmaeld {name} [OPTION OF THE ENGINE]..."
+    options.add_engine_options(command, listed=())
     if name == "import-docker":
         command.usage += " [ROOT]"
         command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")

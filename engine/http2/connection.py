@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import h2.config
 import h2.connection
@@ -59,13 +59,6 @@ class Gone(Exception):  # noqa: N818 - it says what became of the stream
     def __init__(self, words: str, code: int | None = None) -> None:
         super().__init__(words)
         self.code = code
-
-
-class _Frames(h2.connection.H2Connection):
-    def _receive_frame(self, frame: Any) -> list[h2.events.Event]:
-        """The library writes all data of a frame in hexadecimal digits for its trace, even if that is off."""
-        frame._body_repr = str
-        return super()._receive_frame(frame)
 
 
 class Stream:
@@ -181,7 +174,7 @@ class Connection:
             validate_outbound_headers=False,
             normalize_outbound_headers=False,
         )
-        self._frames = _Frames(config)
+        self._frames = h2.connection.H2Connection(config)
         self._streams: dict[int, Stream] = {}
         self._unread = self._held = self._withheld = 0
         """Bytes, of all streams; and the part of the connection's window that is to be returned later."""

@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl
 
 import quart
 import trio
+from quart.globals import request_ctx
 from quart_trio.wrappers.request import TrioRequest
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import RequestEntityTooLarge
@@ -152,4 +153,4 @@ request = cast(EngineRequest, quart.request)
 
 def current_request() -> EngineRequest:
     """Return the request object of this task instead of the proxy."""
-    return cast(EngineRequest, cast(Any, quart.request)._get_current_object())
+    return cast(EngineRequest, request_ctx.request)
