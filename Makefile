@@ -18,6 +18,16 @@ demo: setup
 test: setup tools check
 	$(BIN)/python -m pytest -n 3 --dist loadfile
 
+# The suite with the oldest libraries that pyproject.toml allows. To run a part: make test-lowest TESTS=tests/api.
+LOWEST := .venv-lowest
+.PHONY: test-lowest
+test-lowest: setup tools
+	$(PYTHON) -m venv --clear $(LOWEST)
+	$(BIN)/python -m scripts.lowest > $(LOWEST)/constraints.txt
+	$(LOWEST)/bin/pip install -qq --constraint $(LOWEST)/constraints.txt --editable '.[aws,gcp,dev]' \
+	  --config-settings editable_mode=compat
+	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile $(TESTS)
+
 # The tests that need no root.
 .PHONY: quick
 quick: setup
@@ -175,4 +185,4 @@ tools: $(SYSTEM)
 	scripts/fetch-tools.sh
 
 clean:
-	rm -rf $(VENV) .tools build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache
+	rm -rf $(VENV) $(LOWEST) .tools build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

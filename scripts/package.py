@@ -46,7 +46,9 @@ AWS_SERVICES = frozenset({"logs", "signin", "sso", "sso-oidc", "sts"})
 
 def runtime_lock() -> str:
     """Return the entries of requirements.lock that the engine needs, without the tools of its developers."""
-    waiting, seen = [Requirement(text) for text in PROJECT["dependencies"]], set()
+    extras = PROJECT["optional-dependencies"]
+    waiting = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["aws"], *extras["gcp"])]
+    seen = set()
     while waiting:
         wanted = waiting.pop()
         if wanted not in seen:

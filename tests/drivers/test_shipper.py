@@ -5,16 +5,18 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
+import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import BinaryIO
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from engine.aggregates.values.log_subject import LogSubject
-from engine.drivers.linux.logs.shipper import bounded_http, session
+from engine.drivers.linux.logs.shipper import bounded_http, server, session
 from engine.drivers.linux.logs.shipper.destination import DestinationError
 from engine.drivers.linux.logs.shipper.splunk import Splunk
 from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
@@ -86,3 +88,13 @@ def test_a_response_without_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> N
             threads.submit(serve, b"HTTP/1.1 100 Continue\r\n\r\n")
             with pytest.raises(DestinationError):
                 http.request("POST", url, b"", {})
+
+
+def test_a_driver_without_its_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "engine.drivers.linux.logs.shipper.awslogs", raising=False)
+    monkeypatch.setitem(sys.modules, "botocore.awsrequest", None)
+    ours, theirs = socket.socketpair()
+    with ours:
+        ours.sendall(msgspec.json.encode(("awslogs", LogSubject(config={}, container_id="c", name="web"))) + b"\n")
+        server._serve(theirs)
+        assert b"pip install 'ishmael[aws]'" in ours.recv(1000)

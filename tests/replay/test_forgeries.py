@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import shutil
 import sqlite3
-import tarfile
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -340,8 +340,8 @@ def test_the_records_are_events_of_the_chain(log: Path, statement: str) -> None:
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
     """Return a log of release 0.1.0, from whose archive two events were removed."""
-    with tarfile.open(OLD_LOG) as archive:
-        archive.extractall(tmp_path / "old")
+    (tmp_path / "old").mkdir()
+    subprocess.run(["tar", "-xf", OLD_LOG, "-C", tmp_path / "old"], check=True)
     return tmp_path / "old"
 
 

@@ -103,7 +103,8 @@ class Engine:
 
     def launch(self) -> subprocess.Popen[bytes]:
         """Start a new process of the engine."""
-        command = ["nsenter", f"--net=/run/netns/{self.name}", sys.executable, "-m", self.module, *self.arguments]
+        python = (sys.executable, "-W", "error::DeprecationWarning")
+        command = ["nsenter", f"--net=/run/netns/{self.name}", *python, "-m", self.module, *self.arguments]
         for place, cover in self.covers.items():
             covered = f'mount --bind "$0" {place} && exec "$@"'
             command = ["unshare", "-m", "--propagation", "slave", "sh", "-c", covered, str(cover), *command]

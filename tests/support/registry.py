@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-import crypt
+import ctypes
 import http.client
 import json
 import os
@@ -131,8 +131,7 @@ def running_registry(
     }
     authorization = ""
     if users:
-        salt = crypt.mksalt(crypt.METHOD_BLOWFISH, rounds=16)
-        lines = [f"{name}:{crypt.crypt(password, salt)}" for name, password in users.items()]
+        lines = [f"{name}:{_bcrypt(password)}" for name, password in users.items()]
         (directory / "htpasswd").write_text("\n".join(lines) + "\n")
         config["auth"] = {"htpasswd": {"realm": "test", "path": str(directory / "htpasswd")}}
         name, password = next(iter(users.items()))
@@ -162,3 +161,10 @@ def _await_port(host: str, port: int, process: subprocess.Popen[bytes]) -> None:
             time.sleep(0.02)
         else:
             return
+
+
+def _bcrypt(password: str) -> str:
+    """Hash a password with the system's libcrypt, at the lowest cost. Python 3.13 has no module for it."""
+    crypt = ctypes.CDLL("libcrypt.so.1").crypt
+    crypt.restype = ctypes.c_char_p
+    return str(crypt(password.encode(), b"$2b$04$" + b"." * 22).decode())

@@ -23,6 +23,7 @@ IDLE_S, LOOK_AGAIN_S = 10.0, 1.0
 LOG_BYTES_MAX = 10 << 20
 _DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
 """The class in each driver's module. A module is imported at its first use."""
+_EXTRAS = {"awslogs": "aws", "gcplogs": "gcp"}
 
 
 def main(path: str) -> None:
@@ -47,9 +48,7 @@ def _serve(copier: socket.socket) -> None:
     with copier, copier.makefile("rb") as lines, contextlib.suppress(ConnectionError), contextlib.ExitStack() as stack:
         try:
             driver, subject = msgspec.json.decode(lines.readline(), type=tuple[str, LogSubject])
-            destination: Destination = getattr(
-                importlib.import_module(f"{__package__}.{driver}"), _DESTINATIONS[driver]
-            )(subject)
+            destination = _destination(driver, subject)
             stack.callback(destination.close)
             destination.open()
         except (
@@ -59,3 +58,16 @@ def _serve(copier: socket.socket) -> None:
             return
         copier.sendall(b"\n")
         Session(copier, destination, f"{driver} of {subject.name}").run()
+
+
+def _destination(driver: str, subject: LogSubject) -> Destination:
+    """Raises ImportError, with the remedy, if the driver's library is not installed."""
+    try:
+        module = importlib.import_module(f"{__package__}.{driver}")
+    except ModuleNotFoundError as error:
+        if driver not in _EXTRAS:
+            raise
+        remedy = f"pip install 'ishmael[{_EXTRAS[driver]}]'"
+        raise ImportError(f"the log driver {driver} needs a library that is not installed: {remedy}") from error
+    destination: Destination = getattr(module, _DESTINATIONS[driver])(subject)
+    return destination

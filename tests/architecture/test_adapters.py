@@ -1,0 +1,121 @@
+"""Only two adapters use internals of libraries, and this file names what they rely on.
+
+If a test here fails after an upgrade, read the library's change before raising its bound in pyproject.toml.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import sys
+import tomllib
+from functools import cache
+from importlib import metadata
+
+from hypercorn.protocol.h11 import H11Protocol
+from hypercorn.protocol.http_stream import HTTPStream
+from hypercorn.trio.task_group import TaskGroup
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from quart_trio.asgi import TrioASGIHTTPConnection
+
+from tests.architecture.imports import ROOT
+
+HYPERCORN_ADAPTER = "engine/api/http/protocols.py"
+QUART_ADAPTER = "engine/api/http/app.py"
+PUBLIC_DESPITE_UNDERSCORE = {"_exit", "_replace", "_asdict", "_fields", "_make", "_Hash"}
+"""Of the standard library and its type stubs."""
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+
+@cache
+def modules() -> dict[str, list[ast.AST]]:
+    files = [file for package in ("engine", "replay") for file in (ROOT / package).rglob("*.py")]
+    return {str(file.relative_to(ROOT)): list(ast.walk(ast.parse(file.read_text()))) for file in files}
+
+
+def imports(nodes: list[ast.AST]) -> list[tuple[str, str]]:
+    """Return the module and the bound name of each absolute import."""
+    pairs = []
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            pairs += [(alias.name, alias.asname or alias.name.partition(".")[0]) for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            pairs += [(node.module or "", alias.asname or alias.name) for alias in node.names]
+    return pairs
+
+
+def is_library(module: str) -> bool:
+    return module.partition(".")[0] not in {"engine", "replay", "supervisor", *sys.stdlib_module_names}
+
+
+def parameters(function: object) -> str:
+    return " ".join(inspect.signature(function).parameters)
+
+
+def test_no_other_module_reads_private_names_of_libraries() -> None:
+    defined, used = set(PUBLIC_DESPITE_UNDERSCORE), set()
+    for path, nodes in modules().items():
+        for node in nodes:
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+                defined.add(node.name)
+            elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                defined.add(node.id)
+            elif isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.endswith("__"):
+                if isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self":
+                    defined.add(node.attr)
+                used.add((path, node.attr))
+    assert {(path, name) for path, name in used if name not in defined} == {
+        (HYPERCORN_ADAPTER, "_handle_events"),
+        (QUART_ADAPTER, "_create_request_from_scope"),
+    }
+
+
+def test_no_other_module_imports_internals_of_libraries() -> None:
+    importers = {
+        path
+        for path, nodes in modules().items()
+        for module, _ in imports(nodes)
+        if (is_library(module) and "._" in module) or (module.startswith("hypercorn") and module != "hypercorn.typing")
+    }
+    assert importers == {HYPERCORN_ADAPTER}
+
+
+def test_no_module_assigns_to_a_library() -> None:
+    for path, nodes in modules().items():
+        foreign = {name for module, name in imports(nodes) if is_library(module)}
+        for node in nodes:
+            if isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store):
+                target = ast.unparse(node)
+                assert target.partition(".")[0] not in foreign, f"{path} assigns to {target}"
+
+
+def test_what_the_adapter_needs_of_hypercorn() -> None:
+    assert parameters(H11Protocol) == "app config context task_group connection_state ssl client server send"
+    assert parameters(HTTPStream) == "app config context task_group ssl client server send stream_id"
+    assert parameters(TaskGroup.spawn_app) == "self app config scope send"
+    assert "self._nursery.start_soon(" in inspect.getsource(TaskGroup.spawn)
+    event_loop = inspect.getsource(H11Protocol._handle_events)
+    assert "await self._check_protocol(event)" in event_loop
+    assert "await self._create_stream(event)" in event_loop
+    assert "await self.can_read.clear()" in event_loop
+    assert "await self.can_read.set()" in inspect.getsource(H11Protocol._maybe_recycle)
+    assert "if not self.closed:" in inspect.getsource(HTTPStream.app_send)
+
+
+def test_what_the_adapter_needs_of_quart() -> None:
+    assert parameters(TrioASGIHTTPConnection._create_request_from_scope) == "self send"
+    assert parameters(TrioASGIHTTPConnection.handle_request) == "self nursery request send"
+
+
+def test_every_imported_library_is_declared_with_a_lower_bound_that_the_lock_meets() -> None:
+    extras = PROJECT["optional-dependencies"]
+    requirements = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["aws"], *extras["gcp"])]
+    for requirement in requirements:
+        assert ">=" in {bound.operator for bound in requirement.specifier}, requirement
+        assert metadata.version(requirement.name) in requirement.specifier, requirement
+    declared = {canonicalize_name(requirement.name) for requirement in requirements}
+    providers = metadata.packages_distributions()
+    for path, nodes in modules().items():
+        for package in {module.partition(".")[0] for module, _ in imports(nodes) if is_library(module)}:
+            assert declared & set(map(canonicalize_name, providers[package])), f"{path} imports {package}"
