@@ -25,6 +25,7 @@ from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.selinux import SecurityLabels
 from engine.api.http.listener import serve_api
+from engine.api.http.tls import TlsTerminator
 from engine.api.http.versions import ENGINE_VERSION
 from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
@@ -47,13 +48,16 @@ from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.ruleset import Policy
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
+from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.linux.process_table import ProcessTable
+from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts as CgroupFacts
 from engine.drivers.linux.runtime.host import discover
 from engine.drivers.linux.runtime.meter import LinuxMeter
 from engine.drivers.linux.runtime.users import LinuxIdentities
+from engine.drivers.linux.selinux import usual_labels
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.driver_choice import OVERLAY, storage_driver
 from engine.drivers.linux.storage.folders import LinuxContainerFolders
@@ -63,8 +67,12 @@ from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.drivers.linux.volume.table import VOLUME_DRIVERS
 from engine.drivers.plugins.catalog import HostPlugins
+from engine.drivers.plugins.networks import RemoteNetworks
+from engine.drivers.plugins.nri import HostNriPlugins
 from engine.drivers.ports.drivers import Drivers
 from engine.drivers.ports.host import HostFacts
+from engine.drivers.ports.network_plugins import NetworkPlugins
+from engine.drivers.ports.nri import NriPlugins
 from engine.drivers.ports.runtime import Checkpoints
 from engine.drivers.ports.storage import ContainerFolders
 from engine.drivers.registry.client import RegistryClient
@@ -73,10 +81,6 @@ from engine.entropy import SystemEntropy
 from engine.reactors.host_profile import HostProfile
 
 if TYPE_CHECKING:
-    from engine.api.http.tls import TlsTerminator
-    from engine.drivers.linux.network.uplink import Uplink
-    from engine.drivers.ports.network_plugins import NetworkPlugins
-    from engine.drivers.ports.nri import NriPlugins
     from engine.drivers.ports.swarm import SwarmDrivers
 
 logger = logging.getLogger("ishmael")
@@ -189,8 +193,6 @@ def _tls(config: DaemonConfig) -> TlsTerminator | None:
     """Raises ConfigError."""
     if not config.tls:
         return None
-    from engine.api.http.tls import TlsTerminator
-
     tls = TlsTerminator(config)
     tls.load()
     return tls
@@ -253,8 +255,6 @@ def _check_requirements(config: DaemonConfig) -> None:
 def _uplink(config: DaemonConfig) -> Uplink | None:
     if not config.rootless:
         return None
-    from engine.drivers.linux.network.uplink import Uplink
-
     return Uplink(config.exec_root, config.rootless_network)
 
 
@@ -345,14 +345,10 @@ def _drivers(
 
 
 def _nri() -> NriPlugins:
-    from engine.drivers.plugins.nri import HostNriPlugins
-
     return HostNriPlugins(ENGINE_VERSION)
 
 
 def _checkpoints(runtime: LinuxRuntime, folders: ContainerFolders, config: DaemonConfig) -> Checkpoints:
-    from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
-
     return LinuxCheckpoints(runtime, folders, config.checkpoint_timeout_s)
 
 
@@ -367,8 +363,6 @@ def _swarm_drivers(
 
 
 def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:
-    from engine.drivers.plugins.networks import RemoteNetworks
-
     return RemoteNetworks(plugins)
 
 
@@ -407,8 +401,6 @@ def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -
 
 
 def _selinux_labels() -> SecurityLabels | None:
-    from engine.drivers.linux.selinux import usual_labels
-
     if (labels := usual_labels()) is None:
         logger.warning("selinux-enabled has no effect, because SELinux is off on this host")
     return labels

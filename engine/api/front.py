@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from engine.api.authorization.gate import Gate
 from engine.api.context import ApiContext
 from engine.api.http import versions
 from engine.api.http.app import EngineApp, Middleware
@@ -64,8 +65,6 @@ async def authorization(app: EngineApp, context: ApiContext, config: DaemonConfi
     """Return the gate that a configuration asks for, if any. Raises ConfigError."""
     if config.authorization_rules is None and not config.authorization_plugins:
         return ()
-    from engine.api.authorization.gate import Gate
-
     gate = Gate(context, config)
     await gate.validate(app)
     return (gate,)

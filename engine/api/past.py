@@ -24,6 +24,7 @@ from engine.api.http.request import EngineRequest
 from engine.api.params import Query
 from engine.api.timestamps import timestamp_ns
 from engine.errors import Fault, PortError
+from engine.eventlog.past import views_at
 
 PARAMETER = "at"
 PATHS = regexp.compile(
@@ -63,8 +64,6 @@ class Past:
 
     def _then(self, text: str) -> ApiContext:
         """Return the context at that time. Blocking."""
-        from engine.eventlog.past import views_at  # imported late: most engines never need it
-
         application = self._context.application
         now_ns = self._context.clock.now_ns()
         position, time_ns = application.position, now_ns

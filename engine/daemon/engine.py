@@ -37,6 +37,7 @@ from engine.clock import Clock
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
 from engine.daemon.chronicle import Chronicle
+from engine.daemon.nri import NriService
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
 from engine.drivers.ports.drivers import Drivers
@@ -44,6 +45,8 @@ from engine.drivers.ports.plugins import LOG, NETWORK, VOLUME
 from engine.entropy import Entropy
 from engine.errors import LogDamaged
 from engine.eventlog.application import Application
+from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.salvage import ReadOnlyLog, salvage
 from engine.eventlog.vault import Vault
 from engine.monitoring.service import start_tracing, start_webhooks
 from engine.planning.containers import Request
@@ -127,8 +130,6 @@ class Engine:
     async def _serve_read_only(self, stack: AsyncExitStack, why: str) -> None:
         """WIN-09: serve the valid part of a damaged log. Neither the log nor the machine is changed, because the engine
         does not know their complete state."""
-        from engine.eventlog.salvage import ReadOnlyLog, salvage  # here, because an intact log does not need it
-
         root = Path(self.config.data_root)
         views = Views(
             containers=Containers(),
@@ -224,8 +225,6 @@ class Engine:
 
     async def _keep_history(self) -> None:
         await trio.sleep(HISTORY_AFTER_S)
-        from engine.eventlog.archive.keeper import Keeper, Policy  # here, because the start does not need it
-
         config = self.config
         policy = Policy(
             kept_events=config.history_events, low_days=config.history_low_days, bytes_max=config.history_bytes_max
@@ -295,8 +294,6 @@ class Engine:
 
     async def _configure_nri(self) -> None:
         if self._context.nri is None and self.config.nri_opts.enable and self._drivers.nri and not self.damage:
-            from engine.daemon.nri import NriService
-
             self._context.nri = NriService(self._context, self._drivers.nri())
         if self._context.nri is not None:
             await self._context.nri.configure(self.config.nri_opts)

@@ -7,8 +7,8 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING
 
+from engine.api.http.tls import TlsTerminator
 from engine.api.operations import stack_dump
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -16,9 +16,6 @@ from engine.config.reload import left_alone, log_level
 from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.errors import PortError
-
-if TYPE_CHECKING:
-    from engine.api.http.tls import TlsTerminator
 
 logger = logging.getLogger("ishmael")
 PRESSED_MAX = 3

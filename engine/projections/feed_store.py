@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
+import zstandard
 
 from engine.projections.feed_messages import FeedMessage
 
@@ -31,8 +32,6 @@ _INSERT_PACK = "INSERT OR REPLACE INTO packed VALUES (?, ?, ?)"
 def stored_messages(connection: sqlite3.Connection) -> Iterator[FeedMessage]:
     """Yield all messages of a file in order, for a read-only caller. Raises sqlite3.Error if a message is unreadable or
     stored under a wrong key. After a crash some messages are stored twice, packed and loose; they are returned once."""
-    import zstandard
-
     after = 0
     packs, decoder = msgspec.msgpack.Decoder(list[FeedMessage]), msgspec.msgpack.Decoder(FeedMessage)
     try:
@@ -112,14 +111,10 @@ class FeedStore:
             connection.execute("DELETE FROM messages WHERE cursor<=?", (messages[-1].cursor,))
 
     def _packed(self, messages: Sequence[FeedMessage]) -> tuple[int, int, bytes]:
-        import zstandard  # Imported late: a new engine has nothing to pack.
-
         data = zstandard.ZstdCompressor(level=PACK_LEVEL).compress(self._encoder.encode(messages))
         return messages[-1].cursor, max(message.time_ns for message in messages), data
 
     def _unpacked(self, data: bytes) -> list[FeedMessage]:
-        import zstandard
-
         try:
             return self._pack_decoder.decode(zstandard.ZstdDecompressor().decompress(data))
         except (zstandard.ZstdError, msgspec.MsgspecError) as error:

@@ -22,6 +22,7 @@ from engine.api.detach import detach_keys
 from engine.api.http.hijack import HIJACKED, hijack
 from engine.api.http.request import current_request
 from engine.api.http.versions import ApiVersion
+from engine.api.http.websocket import bridge, websocket
 from engine.api.operations.notes import note
 from engine.api.params import Query, cause_of
 from engine.api.routes.container_logs import backlog
@@ -161,11 +162,6 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/containers/<name>/attach/ws")
     async def attach_websocket(name: str) -> Response:
-        from engine.api.http.websocket import (
-            bridge,
-            websocket,
-        )  # imported late: few clients use it
-
         request = current_request()
         detach_keys(Query.of(request).text("detachKeys"))
         mine = attachment(attachable(name), every=_takes_all(request.api_version))

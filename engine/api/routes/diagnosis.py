@@ -16,6 +16,7 @@ from engine.api.context import ApiContext
 from engine.api.http.app import not_implemented
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
+from engine.api.operations import profiles
 from engine.api.operations.stack_dump import task_stacks
 from engine.api.params import Query
 
@@ -56,8 +57,6 @@ def health(context: ApiContext) -> Response:
 
 
 async def _profile(kind: str, profiling: trio.Lock) -> Response:
-    from engine.api.operations import profiles
-
     seconds = Query.of(current_request()).integer("seconds") or 30
     if not 0 < seconds <= PROFILE_S_MAX:
         raise Rejected(Reason.INVALID, f"seconds must be from 1 to {PROFILE_S_MAX}")

@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import ssl
 from collections.abc import AsyncGenerator, Sequence
-from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
 
+from engine.drivers.plugins import client
+from engine.drivers.plugins.discovery import discover
 from engine.drivers.ports.plugins import A, Answer, Plugin, not_found
 from engine.errors import Fault, PortError
-
-if TYPE_CHECKING:
-    import ssl
 
 PATIENCE_S = 15.0
 _SCAN_S = 2.0
@@ -53,8 +52,6 @@ class HostPlugins:
             raise
 
     async def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes, None]:
-        from engine.drivers.plugins import client
-
         plugin = await self._activated(name, patient=False)
         async with contextlib.aclosing(client.stream(plugin, self._tls.get(name), method, request)) as parts:
             async for part in parts:
@@ -81,8 +78,6 @@ class HostPlugins:
             self._known[name] = plugin
 
     async def _activated(self, name: str, *, patient: bool) -> Plugin:
-        from engine.drivers.plugins.discovery import discover
-
         deadline = trio.current_time() + (self._patience_s if patient else 0)
         while name not in self._known:
             if found := discover(name, self._folders):
@@ -97,7 +92,5 @@ class HostPlugins:
         return self._known[name]
 
     async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A], patience_s: float) -> A:
-        from engine.drivers.plugins import client
-
         status, body = await client.post(plugin, self._tls.get(plugin.name), method, request, patience_s)
         return client.decode(method, status, body, answer)

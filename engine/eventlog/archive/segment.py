@@ -24,6 +24,7 @@ from typing import NamedTuple, TypeVar
 from zlib import crc32
 
 import msgspec
+import zstandard
 
 from engine.eventlog import chain
 from engine.eventlog.codec import LogError
@@ -372,14 +373,10 @@ def _hashes(packed: bytes) -> _Hashes:
 
 
 def _compressed(data: bytes) -> bytes:
-    import zstandard  # Imported late: an engine without an archive does not need it.
-
     return zstandard.ZstdCompressor(level=LEVEL, write_checksum=True).compress(data)
 
 
 def _decompressed(data: bytes, path: Path, bytes_max: int = 0) -> bytes:
-    import zstandard
-
     try:
         if 0 < bytes_max < zstandard.frame_content_size(data):
             raise SegmentError(f"{path}: a block has more than {bytes_max} bytes")

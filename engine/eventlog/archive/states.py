@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
+import zstandard
 
 from engine.aggregates.decider import Decider, Event
 from engine.eventlog.archive.segment import Row
@@ -119,8 +120,6 @@ def outdated(archive: Archive, deciders: Sequence[Decider[object]]) -> bool:
 def save(living: Living, segment: SegmentEntry, folder: Path, deciders: Sequence[Decider[object]]) -> SegmentEntry:
     """Write the snapshot of a segment's end beside it. Returns the segment with the snapshot's hash. The file need not
     be durable, because it can be made again."""
-    import zstandard
-
     states: dict[str, dict[str, object]] = {}
     for stream, state in living.states.items():
         kind, _, key = stream.partition(":")
@@ -148,8 +147,6 @@ def superfluous(segments: Sequence[SegmentEntry]) -> list[SegmentEntry]:
 
 def read(archive: Archive, segment: SegmentEntry) -> Snapshot | None:
     """Return a segment's snapshot, or None if there is none with the recorded hash. Blocking."""
-    import zstandard
-
     try:
         packed = (archive.folder / segment.states_name).read_bytes()
         if not archive.recorded or hashlib.sha256(packed).digest() != segment.states:

@@ -5,7 +5,6 @@ Owns the recovery at a start, the exits of steps, and the timer of the cache's c
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -28,11 +27,6 @@ if TYPE_CHECKING:
 
 NAME = "build"
 CLEAN_EVERY_S = 600.0
-_MODULES = (
-    "build.messages build.dockerfile.instructions build.dockerfile.stages build.dockerfile.frontend "
-    "reactors.build.solver reactors.build.service reactors.build.control"
-).split()
-"""Imported one at a time, so that other requests are served in between."""
 
 
 class Builder:
@@ -76,13 +70,10 @@ class Builder:
 
     async def service(self) -> Builds:
         """Return the builder itself."""
-        for name in _MODULES if self._builds is None else ():
-            importlib.import_module(f"engine.{name}")
-            await trio.lowlevel.checkpoint()
         if self._builds is None:
-            from engine.reactors.build.service import Builds
-
-            self._builds = Builds(self._context, self._images, self.processes, self._nursery, self._later)
+            builds_class = await trio.to_thread.run_sync(_import_builder)
+            if self._builds is None:  # another request may have been faster
+                self._builds = builds_class(self._context, self._images, self.processes, self._nursery, self._later)
         return self._builds
 
     async def has_cache(self) -> bool:
@@ -106,3 +97,10 @@ class Builder:
 
         # `wanted`: a sweep that is asked for while one runs must follow it, because that one may have looked too early
         self._tasks.begin(key, until_done, wanted=lambda: True)
+
+
+def _import_builder() -> type[Builds]:
+    """Call this in a thread, so that other requests are served meanwhile."""
+    from engine.reactors.build.service import Builds
+
+    return Builds

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import trio
@@ -23,9 +22,7 @@ from engine.reactors.containers.dns_names import Names
 from engine.reactors.containers.etc_files import EtcFiles
 from engine.reactors.containers.legacy_links import LegacyLinks
 from engine.reactors.containers.network_joins import joins, joins_of
-
-if TYPE_CHECKING:
-    from engine.reactors.networks.plugged import PluggedNetworks
+from engine.reactors.networks.plugged import PluggedNetworks
 
 
 class ContainerNetwork:
@@ -47,9 +44,6 @@ class ContainerNetwork:
 
     @cached_property
     def plugged(self) -> PluggedNetworks:
-        """Loaded for the first network that has plugins."""
-        from engine.reactors.networks.plugged import PluggedNetworks
-
         return PluggedNetworks(self._context)
 
     def turn(self, container_id: ContainerID) -> trio.Lock:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -32,11 +31,9 @@ from engine.planning.plugin_requests import PluginPull, plugin_name
 from engine.planning.volumes import host_paths
 from engine.reactors.base import ReactorContext
 from engine.reactors.images import messages
+from engine.reactors.plugins.distribution import Emit, Remote
+from engine.reactors.plugins.process import PluginProcess
 from engine.reactors.tasks import log_failure
-
-if TYPE_CHECKING:
-    from engine.reactors.plugins.distribution import Emit, Remote
-    from engine.reactors.plugins.process import PluginProcess
 
 logger = logging.getLogger("ishmael.plugins")
 _UNSUPPORTED = frozenset({"secretprovider"})
@@ -209,8 +206,6 @@ class PluginService:
         return p.InstallPlugin(plugin_id=self._context.entropy.hex_id(), name=name, release=release)
 
     def _remote(self, reference: Reference, credentials: Credentials | None) -> Remote:
-        from engine.reactors.plugins.distribution import Remote
-
         return Remote(self._context.ports, reference, credentials)
 
     @contextlib.asynccontextmanager
@@ -308,8 +303,6 @@ class PluginService:
         await self._context.application.execute(command, cause=cause)
 
     def _new_process(self, state: p.PluginState) -> PluginProcess:
-        from engine.reactors.plugins.process import PluginProcess
-
         if state.settings is not None:
             self._context.vault.open(state.settings)  # raises PortError: a plugin must not fall back to its defaults
         process = self._processes[state.plugin_id] = PluginProcess(self._context, state, self.configured(state))
