@@ -89,12 +89,18 @@ class NetworkInventory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NameRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A name in a network's DNS zone (a container's name, alias or short id) with its addresses."""
+    """A name in a network's DNS zone (a container's name, alias or short id) with its addresses.
+
+    Attributes:
+        priority: Only the records with the highest priority answer for a name, in all networks of a client. A record
+            without addresses reserves its name.
+    """
 
     name: str
     ipv4_address: str = ""
     ipv6_address: str = ""
     container_name: str = ""
+    priority: int = 0
 
 
 OwnNames = Mapping[NetworkID, Mapping[str, str]]

@@ -166,7 +166,7 @@ def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int)
 
 
 def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, BackendsItem | PortsItem]:
-    backends: dict[str, list[Backend]] = {network_id: [] for network_id in service.vips}
+    backends: dict[str, list[Backend]] = {key: [] for key in (*service.vips, *service.spec.network_ids)}
     serving: list[TaskState] = []
     for task in views.tasks.of(service.id):
         if not task.occupies:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from engine.aggregates.swarm_network import Guest, SwarmNetworkState
 from engine.aggregates.task import TaskState, container_of
@@ -26,26 +28,49 @@ from engine.planning.services.items import (
 from engine.projections.networks import Networks
 
 
+class NamePriority(enum.IntEnum):
+    """Which owner of a name gets a client's connections, whichever of the client's networks it is on.
+
+    Managers name services and tasks. Any node can name its guests, and a task's hostname may contain its node's.
+    """
+
+    GUEST = 0
+    TASK = 1
+    SERVICE = 2
+
+
+class OverlayName(NamedTuple):
+    """A name on an overlay network. Without addresses it is only reserved."""
+
+    name: str
+    addresses: tuple[str, ...]
+    priority: NamePriority
+
+
 class OverlayPlan:
-    """One overlay network on a node. names: (name, addresses); the first for an address answers reverse lookups."""
+    """One overlay network on a node. The first of `names` with an address answers reverse lookups for it."""
 
     def __init__(self, network: SwarmNetworkState, services: Iterable[BackendsItem]) -> None:
         self.network = network
         self.vips: dict[str, tuple[str, ...]] = {}
-        self.names: list[tuple[str, tuple[str, ...]]] = []
         self._members: list[Backend | Guest] = [guest for guest in network.guests.values() if guest.addresses]
+        service_names: list[OverlayName] = []
         for service in services:
             self._members += service.backends
             serving = [backend.addresses for backend in service.backends if backend.serves]
             for family, vip in enumerate(service.vips):
                 self.vips[vip] = tuple(addresses[family] for addresses in serving)
             for name in service.names:
-                self.names += [(name, addresses) for addresses in ([service.vips] if service.vips else serving)]
-                self.names += [(f"tasks.{name}", addresses) for addresses in serving]
-        taken = {name.lower() for name, _ in self.names}  # No container can take the name of a service.
-        self.names[:0] = [
-            (name, member.addresses) for member in self._members for name in member.names if name.lower() not in taken
+                service_names += _service_names(name, [service.vips] if service.vips else serving)
+                service_names += _service_names(f"tasks.{name}", serving)
+        reserved = {entry.name.lower() for entry in service_names}
+        member_names = [
+            OverlayName(name, member.addresses, NamePriority.GUEST if isinstance(member, Guest) else NamePriority.TASK)
+            for member in self._members
+            for name in member.names
+            if name.lower() not in reserved
         ]
+        self.names = [*member_names, *service_names]
 
     def tunnel(self, others: Mapping[NodeID, DataPeer]) -> Tunnel:
         remotes = {
@@ -62,6 +87,10 @@ class OverlayPlan:
             is_encrypted=is_encrypted(network.settings.options),
             remotes=remotes,
         )
+
+
+def _service_names(name: str, targets: Sequence[tuple[str, ...]]) -> list[OverlayName]:
+    return [OverlayName(name, addresses, NamePriority.SERVICE) for addresses in targets or [()]]
 
 
 def _mac_of(member: Backend | Guest) -> str:

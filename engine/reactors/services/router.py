@@ -144,7 +144,7 @@ class Router:
         overlays = plan_overlays(assigned, local)
         self.in_force = assigned
         self._network.vips = {overlay.network.id: overlay.vips for overlay in overlays}
-        self._network.names.share({overlay.network.id: _records(overlay) for overlay in overlays})
+        self._network.names.share({overlay.network.id: zone_records(overlay) for overlay in overlays})
         path = plan_data_path(assigned, self._node_id, overlays, local)
         if path != DataPath():
             public = {key: item for key, item in assigned.items.items() if isinstance(item, TaskItem | RouteItem)}
@@ -168,8 +168,11 @@ class Router:
                     logger.debug("virtual addresses of %s, which may have ended: %s", container.name, error.message)
 
 
-def _records(overlay: OverlayPlan) -> tuple[NameRecord, ...]:
+def zone_records(overlay: OverlayPlan) -> tuple[NameRecord, ...]:
+    """Return the records that the swarm adds to a network's DNS zone."""
     return tuple(
-        NameRecord(name=name, ipv4_address=addresses[0], ipv6_address="".join(addresses[1:]))
-        for name, addresses in overlay.names
+        NameRecord(
+            name=name, ipv4_address="".join(addresses[:1]), ipv6_address="".join(addresses[1:]), priority=int(priority)
+        )
+        for name, addresses, priority in overlay.names
     )

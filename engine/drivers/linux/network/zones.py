@@ -5,7 +5,7 @@ Source: moby daemon/libnetwork/sandbox.go (`name.network` and its splits), netwo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -37,13 +37,16 @@ def make_zone(records: Iterable[NameRecord]) -> Zone:
     names: dict[str, dict[tuple[str, str], NameRecord]] = {}
     pointers: dict[str, dict[str, None]] = {}
     for record in records:
-        names.setdefault(record.name.lower(), {}).setdefault((record.ipv4_address, record.ipv6_address), record)
+        namesakes = names.setdefault(record.name.lower(), {})
+        addresses = record.ipv4_address, record.ipv6_address
+        if addresses not in namesakes or namesakes[addresses].priority < record.priority:
+            namesakes[addresses] = record
         for address in (record.ipv4_address, record.ipv6_address):
             if address:
                 known = pointers.setdefault(address, {record.container_name: None} if record.container_name else {})
                 known[record.name] = None
     return Zone(
-        names={name: tuple(same.values()) for name, same in names.items()},
+        names={name: _highest(same.values()) for name, same in names.items()},
         pointers={address: tuple(known) for address, known in pointers.items()},
     )
 
@@ -52,19 +55,33 @@ def find(zones: Sequence[NamedZone], name: str) -> tuple[NameRecord, ...]:
     """Return the records for a name without its final dot, ignoring case; nothing if no zone has it.
 
     `a.b.c` is first searched as a whole in every zone, then as `a.b` in network `c`, then as `a` in network `b.c`,
-    because names of containers and networks may contain dots.
+    because names of containers and networks may contain dots. The first match with the highest priority wins.
     """
     wanted = name.lower()
-    for each in sorted(zones, key=lambda zone: wanted not in zone.links):
-        if found := each.lookup(wanted):
-            return found
-    labels = wanted.split(".")
-    for cut in range(len(labels) - 1, 0, -1):
-        head, network_name = ".".join(labels[:cut]), ".".join(labels[cut:])
-        for each in zones:
-            if each.network_name.lower() == network_name and (found := each.lookup(head)):
-                return found
-    return ()
+    for zone in zones:
+        if wanted in zone.links and (linked := _with_addresses(zone.lookup(wanted))):
+            return linked
+    matches = [records for records in _matches(zones, wanted) if records]
+    best = max(matches, key=lambda records: (records[0].priority, bool(_with_addresses(records))), default=())
+    return _with_addresses(best)
+
+
+def _matches(zones: Sequence[NamedZone], name: str) -> Iterator[tuple[NameRecord, ...]]:
+    for zone in zones:
+        yield zone.lookup(name)
+    for zone in sorted(zones, key=lambda zone: len(zone.network_name)):
+        suffix = f".{zone.network_name.lower()}"
+        if name.endswith(suffix):
+            yield zone.lookup(name.removesuffix(suffix))
+
+
+def _highest(records: Collection[NameRecord]) -> tuple[NameRecord, ...]:
+    priority = max(record.priority for record in records)
+    return tuple(record for record in records if record.priority == priority)
+
+
+def _with_addresses(records: Iterable[NameRecord]) -> tuple[NameRecord, ...]:
+    return tuple(record for record in records if record.ipv4_address or record.ipv6_address)
 
 
 def reverse(zones: Sequence[NamedZone], address: str) -> tuple[str, ...]:
