@@ -63,3 +63,13 @@ def test_a_guest_takes_no_name_of_a_service_or_task(model: ModelSwarm, service: 
     local = [NameRecord(name=name, ipv4_address="10.1.0.30") for name in names]
     assert {name: resolve(model, name, *local) for name in names} == before
     assert resolve(model, "own") == list(model.views.networks.find("front").guests["guest"].addresses)
+
+
+def test_the_guests_of_workers_leave_addresses_for_tasks(model: ModelSwarm) -> None:
+    for number in range(40):
+        attach(model, number % 3, f"guest{number}")
+    guests = model.views.networks.find("front").guests.values()
+    assert sum(bool(guest.addresses) for guest in guests) == 21
+    assert {guest.error for guest in guests} == {"", "network front: its remaining addresses are reserved for services"}
+    model.deploy(name="late", replicas=5, Networks=[{"Target": "front"}])
+    assert len(model.live("late")) == 5

@@ -181,6 +181,12 @@ def next_address(pool: Pool, taken: Collection[str], wanted: str, cursor: str) -
     raise Rejected(Reason.UNAVAILABLE, "no available addresses on this pool")
 
 
+def capacity(pool: Pool) -> int:
+    """Return how many addresses a pool has for allocation, including its gateway and auxiliary addresses."""
+    first, last = _assignable(pool.subnet, pool.ip_range)
+    return last - first + 1
+
+
 def pool_of(pools: Sequence[Pool], address: str) -> Pool | None:
     """Return None if no pool contains the address, or if it is malformed."""
     try:

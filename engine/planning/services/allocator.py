@@ -20,6 +20,8 @@ from engine.aggregates.values.cluster import refused
 from engine.aggregates.values.service import PortConfig
 from engine.aggregates.values.subnet import (
     Pool,
+    by_family,
+    capacity,
     mac_address,
     next_in_pools,
     parse_mac_address,
@@ -32,6 +34,8 @@ from engine.projections.cluster import ClusterViews
 
 DYNAMIC_PORTS = range(30000, 32768)
 GUESTS_AT_ONCE = 200
+GUESTS_PER_FREE_ADDRESS = 3
+"""The guests of all workers together get at most three quarters of the addresses that the rest of a network leaves."""
 
 
 class AddressBook:
@@ -136,23 +140,49 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
     book = AddressBook(views)
     commands: list[Command] = []
     macs = {guest.mac_address for guest in network.guests.values() if guest.addresses}
+    quota = _worker_quota(views, network) if any(_is_waiting(guest) for guest in network.guests.values()) else 0
     for key, guest in network.guests.items():
         if len(commands) == GUESTS_AT_ONCE:
             break
-        if views.nodes.get(guest.node_id) is None:
+        node = views.nodes.get(guest.node_id)
+        if node is None:
             commands.append(ReleaseGuest(network_id=network.id, container_id=key, node_id=guest.node_id))
-        elif network.pools and not (guest.addresses or guest.error):
+        elif not (network.pools and _is_waiting(guest)):
+            continue
+        elif not node.peer and quota <= 0:
+            error = f"network {network.name}: its remaining addresses are reserved for services"
+            commands.append(AllocateGuest(network_id=network.id, container_id=key, error=error))
+        else:
             try:
                 if guest.mac_address:
                     _check_mac_address(network, guest, macs)
                 addresses = book.take(key, [network.id], guest.wanted)[network.id]
                 macs.add(guest.mac_address)
+                quota -= 1
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, addresses=addresses))
             except AddressPending:
                 continue
             except Rejected as error:
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, error=error.message))
     return tuple(commands)
+
+
+def _is_waiting(guest: Guest) -> bool:
+    return not (guest.addresses or guest.error)
+
+
+def _worker_quota(views: ClusterViews, network: SwarmNetworkState) -> int:
+    """Return how many more guests of workers may get addresses on a network."""
+    managers = {node.id for node in views.nodes if node.peer}
+    held = sum(bool(guest.addresses) and guest.node_id not in managers for guest in network.guests.values())
+    taken = taken_addresses(views, network)
+    taken.update(address for pool in network.pools for address in (pool.gateway, *pool.auxiliary.values()) if address)
+    free_by_family = [
+        sum(map(capacity, pools)) - sum((":" in address) == is_ipv6 for address in taken)
+        for is_ipv6, pools in by_family(network.pools)
+    ]
+    available = held + min(free_by_family, default=0)
+    return available - available // (GUESTS_PER_FREE_ADDRESS + 1) - held
 
 
 def _check_mac_address(network: SwarmNetworkState, guest: Guest, taken: set[str]) -> None:

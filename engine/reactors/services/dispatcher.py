@@ -14,10 +14,13 @@ from collections.abc import Callable
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.catalog import NODE
 from engine.aggregates.cluster_volume import PublishState, call_outcome
-from engine.aggregates.decider import Cause, Command, Rejected
-from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest
+from engine.aggregates.decider import Cause, Command, Reason, Rejected
+from engine.aggregates.node import NodeStatus
+from engine.aggregates.swarm_network import ReleaseGuest, ReportGuest, SwarmNetworkState
 from engine.aggregates.task import Observation, Phase, ReportTask, TaskState
+from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import INT64_MAX, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.clock import Clock
@@ -35,6 +38,7 @@ from engine.peers.task_frames import (
     VolumeReport,
 )
 from engine.planning.services.assignments import Assignments
+from engine.planning.services.constraints import takes_tasks
 from engine.planning.services.items import AnyItem, Assigned, provided_key
 from engine.planning.services.specs import require
 from engine.projections.cluster import ClusterViews
@@ -56,6 +60,9 @@ MAIL_MAX = 256
 NO_CHANGES = ItemChanges({}, is_last=False)
 GUESTS_MAX = 1024
 """Of one node on one network: as many as a bridge has ports."""
+FIRST_HEARTBEAT_S = 3.0
+"""A node that has just started may ask for a guest before the leader has recorded that it is ready."""
+_CONTAINER_ID = regexp.compile(r"[0-9a-f]{64}")
 
 
 class Dispatcher:
@@ -207,8 +214,8 @@ class Dispatcher:
             network, key = self._views.networks.find(report.network), report.container_id
             command: Command = ReleaseGuest(network_id=network.id, container_id=key, node_id=node_id)
             if not report.has_left:
-                others = sum(guest.node_id == node_id for other, guest in network.guests.items() if other != key)
-                require(others < GUESTS_MAX, f"a node can have at most {GUESTS_MAX} containers on a network")
+                if key not in network.guests:
+                    await self._check_new_guest(network, key, node_id)
                 command = ReportGuest(
                     network_id=network.id,
                     container_id=key,
@@ -221,6 +228,24 @@ class Dispatcher:
         except Rejected as error:
             return GuestAnswer(report, reason=error.reason, words=error.message)
         return GuestAnswer(report, network.id)
+
+    async def _check_new_guest(self, network: SwarmNetworkState, container_id: str, node_id: NodeID) -> None:
+        """A guest gives its node access to the network, so only a node that may get tasks can add one.
+
+        Raises:
+            Rejected: The node may not add this guest.
+        """
+        # An IPAM plugin's grants are kept by owner, so a guest must not have the id of a task or a service.
+        require(_CONTAINER_ID.fullmatch(container_id), "invalid container id")
+        count = sum(guest.node_id == node_id for guest in network.guests.values())
+        require(count < GUESTS_MAX, f"a node can have at most {GUESTS_MAX} containers on a network")
+        with trio.move_on_after(FIRST_HEARTBEAT_S):
+            await self._log.application.pump.until(NODE, node_id, lambda node: node.status is NodeStatus.READY)
+        node = self._views.nodes.find(node_id)
+        if not takes_tasks(node):
+            state = f"its state is {node.status.value} and its availability is {node.spec.availability.value}"
+            message = f"Could not attach to network {network.name}: this node takes no new containers, as {state}"
+            raise Rejected(Reason.FORBIDDEN, message)
 
 
 class _NodeLink:

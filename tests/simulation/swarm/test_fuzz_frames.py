@@ -99,7 +99,7 @@ def conversation(manager: Host, worker: Host, random: Random) -> list[object]:
         (
             [SessionHello(), Report(replace(node.description, generic_resources={"a": 1}), worker.address)],
             [TasksHello(), TaskReports({task.id: seen})],
-            [TasksHello(), GuestReport("net", f"guest{random.randrange(40)}", ("10.0.1.77",), ("name",))],
+            [TasksHello(), GuestReport("net", f"{random.randrange(40):064x}", ("10.0.1.77",), ("name",))],
             [TasksHello(), VolumeReport(views.volumes.keys()[0], 1, "busy")],
             [LogsHello(reading), LogLines(task.id, (("line", "stdout", "2026-01-01T00:00:00Z", {"a": "b"}),))],
         )

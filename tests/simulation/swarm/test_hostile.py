@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -10,13 +11,16 @@ import trio
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import Availability, CsiNode, NodeDescription
 from engine.drivers.ports.peers import Credentials
+from engine.errors import PortError
 from engine.peers import certificates
-from engine.peers.frames import CALL_REPLY, ORDERS, AskToJoin, CallsHello, PeerGone, Report, SessionHello
+from engine.peers.frames import CALL_REPLY, ORDERS, AskToJoin, CallsHello, PeerGone, Report, SessionHello, TasksHello
 from engine.peers.frames import Refused as RefusedFrame
 from engine.peers.secure import dial
 from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
+from engine.peers.task_frames import TO_NODE, GuestAnswer, GuestReport
 from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.sessions import BURST
+from engine.reactors.services.manager_side import RemoteManagers
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
 from tests.simulation.swarm.test_stories import given
@@ -143,3 +147,27 @@ async def test_a_subnet_size_is_checked_without_pools_too(swarm: Swarm) -> None:
     for size in (33, -1):
         with pytest.raises(Refused, match="subnet size is out of range"):
             await must(new, "POST", "/swarm/init", {**addresses(new), "SubnetSize": size})
+
+
+async def ask_for_guest(worker: Host, manager: Host, container_id: str) -> GuestAnswer:
+    async with contextlib.aclosing((await identity_of(worker).dial(manager.address)).frames) as frames:
+        await frames.send(TasksHello())
+        await frames.send(GuestReport("net", container_id))
+        while not isinstance(answer := await frames.receive(TO_NODE), GuestAnswer):
+            pass
+        return answer
+
+
+@given(1, 1)
+async def test_only_a_node_that_may_get_tasks_adds_a_guest(swarm: Swarm) -> None:
+    first, worker = swarm.hosts
+    await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
+    with patch.object(RemoteManagers, "connect", side_effect=PortError("connect", "the test has this connection")):
+        worker.die()
+        await trio.sleep(2)
+        assert (await ask_for_guest(worker, first, "a" * 64)).network_id
+        assert "invalid container id" in (await ask_for_guest(worker, first, "b" * 25)).words
+        path = f"/nodes/{worker.status.node_id}/update?version=1"
+        await must(first, "POST", path, {"Role": "worker", "Availability": "drain"})
+        assert "availability is drain" in (await ask_for_guest(worker, first, "c" * 64)).words
+    assert list(first.manager.views.networks.find("net").guests) == ["a" * 64]
