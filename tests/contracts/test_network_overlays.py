@@ -178,6 +178,26 @@ async def test_nothing_enters_a_tunnel_at_another_address_or_reaches_the_host_th
                 assert bool(select.select([server], [], [], 30 if arrives else 0.2)[0]) == arrives
 
 
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_node_without_a_container_on_a_network_cannot_send_into_it(encrypted: bool) -> None:
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        assert await far.overlays.apply(far.path_to(near, encrypted)) == {}
+        member, third = near.path_to(far, encrypted), DataPeer(3, "10.99.0.3")
+        for remotes, arrives in (
+            (member.tunnels[0].remotes, True),
+            ({"10.0.1.3": ("02:42:0a:00:01:03", third)}, False),
+            ({}, False),
+        ):
+            path = replace(member, peers=(far.peer, third), tunnels=(replace(member.tunnels[0], remotes=remotes),))
+            assert await near.overlays.apply(path) == {}
+            with await world.inside(near.fd, udp) as server, await world.inside(far.fd, udp) as client:
+                server.bind(("", 53))
+                client.sendto(b"?", ("10.0.1.1", 53))
+                assert bool(select.select([server], [], [], 30 if arrives else 0.2)[0]) == arrives
+
+
 def tunneled(vni: int, mac: str, source: str, target: str) -> bytes:
     """Return VXLAN around an empty datagram to port 53."""
     head, addresses = bytes.fromhex("4500001c000000004011"), socket.inet_aton(source) + socket.inet_aton(target)

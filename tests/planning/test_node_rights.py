@@ -73,3 +73,17 @@ def test_the_guests_of_workers_leave_addresses_for_tasks(model: ModelSwarm) -> N
     assert {guest.error for guest in guests} == {"", "network front: its remaining addresses are reserved for services"}
     model.deploy(name="late", replicas=5, Networks=[{"Target": "front"}])
     assert len(model.live("late")) == 5
+
+
+def test_only_nodes_with_a_task_or_guest_may_send_into_a_network(model: ModelSwarm) -> None:
+    def senders(network_id: str) -> list[str]:
+        assigned = assignments(model, 0)
+        others = {key: peer for key, peer in assigned.cluster.peers.items() if key != node_key(0)}
+        return sorted(peer.address for peer in overlay(assigned, network_id).tunnel(others).senders)
+
+    model.deploy(name="db", Networks=[{"Target": "back"}], Placement={"Constraints": ["node.hostname==n1"]})
+    attach(model, 2, "guest")
+    assert (senders("back"), senders("front")) == (["192.168.0.1"], ["192.168.0.2"])
+    model.down(1)
+    model.wait()
+    assert senders("back") == []

@@ -26,13 +26,18 @@ class DataPeer(msgspec.Struct, frozen=True, array_like=True):
 
 class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
     """Joins the bridge of an overlay network to those of other nodes. mtu: of the containers' interfaces. remotes: for
-    each address of a container elsewhere, its MAC address and its node."""
+    each address of a container elsewhere, its MAC address and its node. Only those nodes may send into it."""
 
     network_id: NetworkID
     vni: int
     mtu: int
     is_encrypted: bool = False
     remotes: Mapping[str, tuple[str, DataPeer]] = {}
+
+    @property
+    def senders(self) -> frozenset[DataPeer]:
+        """The other nodes that have a container on the network."""
+        return frozenset(peer for _, peer in self.remotes.values())
 
 
 class MeshPort(msgspec.Struct, frozen=True, kw_only=True):

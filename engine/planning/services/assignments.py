@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
 from engine.aggregates.cluster_volume import PublishState
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import NodeState
+from engine.aggregates.node import NodeState, NodeStatus
 from engine.aggregates.service import ServiceState
 from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import Phase, TaskState, container_of
@@ -129,9 +129,10 @@ class Assignments:
         for network in views.networks:
             for guest in network.guests.values():
                 self._visited.setdefault(guest.node_id, set()).add(network.id)
+        down = frozenset(node.id for node in views.nodes if node.status is NodeStatus.DOWN)
         for service in views.services:
-            inputs, kept = (service, views.tasks.revision_of(service.id)), earlier.get(service.id)
-            items = kept[1] if kept is not None and kept[0] == inputs else _of_service(views, service)
+            inputs, kept = (service, views.tasks.revision_of(service.id), down), earlier.get(service.id)
+            items = kept[1] if kept is not None and kept[0] == inputs else _of_service(views, service, down)
             self._services[service.id] = inputs, items
             for key, item in items.items():
                 audience = (
@@ -165,11 +166,14 @@ def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int)
     )
 
 
-def _of_service(views: ClusterViews, service: ServiceState) -> dict[str, BackendsItem | PortsItem]:
+def _of_service(
+    views: ClusterViews, service: ServiceState, down: Collection[NodeID]
+) -> dict[str, BackendsItem | PortsItem]:
+    """A task that was taken from a node that is down leaves its networks at once, although it keeps its addresses."""
     backends: dict[str, list[Backend]] = {key: [] for key in (*service.vips, *service.spec.network_ids)}
     serving: list[TaskState] = []
     for task in views.tasks.of(service.id):
-        if not task.occupies:
+        if not task.occupies or (not task.is_wanted and task.node_id in down):
             continue
         spec, serves = service.revisions[task.revision].spec, task.serves
         if serves and spec.needs_ingress:

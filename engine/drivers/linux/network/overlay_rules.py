@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, VirtualIPs
+from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, Tunnel, VirtualIPs
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE
 from engine.aggregates.values.subnet import overlap
 from engine.drivers.linux.network.ruleset import MESH_LINK, PAST_THE_BRIDGE
-from engine.drivers.linux.network.wireguard import WIRE_LINK
+from engine.drivers.linux.network.wireguard import WIRE_LINK, wire_address
 
 GUARD_TABLE, MESH_TABLE, VIP_TABLE = "ishmael_overlay", "ishmael_mesh", "ishmael_vips"
 RETURN_TABLE = 4789
@@ -87,6 +87,22 @@ def vip_rules(vips: VirtualIPs) -> str:
     return _table("inet", VIP_TABLE, rules and f"chain output {{ type nat hook output priority -100;\n{rules}}}")
 
 
+def _sender_rules(path: DataPath) -> str:
+    """Return chains that accept the packets of a network only from the nodes that have a container on it."""
+    if not path.tunnels:
+        return ""
+    chains = "\n".join(f"chain vni_{tunnel.vni} {{ {_from_senders(tunnel)}drop; }}" for tunnel in path.tunnels)
+    jumps = _listed(f"{tunnel.vni} : jump vni_{tunnel.vni}" for tunnel in path.tunnels)
+    return f"""{chains}
+        chain senders {{ type filter hook input priority -3; udp dport {path.port} @th,96,24 vmap {jumps}; }}"""
+
+
+def _from_senders(tunnel: Tunnel) -> str:
+    """WireGuard binds the address inside its device to a node's key, so an encrypted network checks that one."""
+    addresses = sorted({wire_address(peer.number) if tunnel.is_encrypted else peer.address for peer in tunnel.senders})
+    return f"{family_of(addresses[0]).name} saddr {_listed(addresses)} return; " if addresses else ""
+
+
 def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
     """Keep overlay networks away from the host, and everybody but the nodes away from the tunnels. The packets of
     an encrypted network are neither sent nor accepted in the clear, whatever happens to its routes."""
@@ -129,6 +145,7 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
             oifname "{MESH_LINK}" ct status dnat accept
             oifname "{MESH_LINK}" drop
         }}
+        {_sender_rules(path)}
         {only_wire if encrypted else ""}""",
     )
 
