@@ -16,6 +16,8 @@ from engine.peers.certificates import BadCertificate, Identity, identity_of
 from engine.peers.frames import WORKER_BYTES_MAX, Frames
 
 CONNECT_S = 5.0
+_MAPPED_PREFIX = "::ffff:"
+"""A socket that listens for both families shows this in front of an IPv4 address."""
 
 
 class SecureStream(NamedTuple):
@@ -35,7 +37,8 @@ async def identified(channel: Channel) -> SecureStream:
     except BadCertificate as error:
         await frames.aclose()
         raise PeerGone(f"no secure connection: {error}") from error
-    return SecureStream(frames, identity, channel.local, channel.remote)
+    remote = channel.remote.removeprefix(_MAPPED_PREFIX) if "." in channel.remote else channel.remote
+    return SecureStream(frames, identity, channel.local, remote)
 
 
 async def dial(

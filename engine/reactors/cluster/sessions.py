@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
 from engine.aggregates.node import LEFT, SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
-from engine.aggregates.values.cluster import INT64_MAX, NodeDescription, NodeID
+from engine.aggregates.values.cluster import NodeDescription, NodeID
 from engine.errors import PortError
-from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Frames, Heard, Orders, PeerGone, Refused, Report
+from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, PeerGone, Refused, Report
 from engine.peers.secure import SecureStream
+from engine.planning.node_claims import NAME_LENGTH_MAX, presentable, without_foreign_identities
 from engine.printable import printable
 
 if TYPE_CHECKING:
@@ -33,7 +34,6 @@ GATHER_S_PER_NODE = 0.0002
 BATCHES = 5
 """Nodes are told to report at this many moments of each period, because waking up costs more than a heartbeat."""
 REPORT_BYTES_MAX = 16 << 10
-NAME_LENGTH_MAX = 255
 BURST, REFILL_S = 30, 10.0
 """A node may cause this many events and certificates at once, and then one in this time: all managers keep them."""
 WATCH_S = 1.0
@@ -52,6 +52,7 @@ class Sessions:
         self._known: dict[NodeID, tuple[str, ...]] = {}
         """By node, the managers that it has reported to know."""
         self._last_warning = ""
+        self._impostors: set[NodeID] = set()
         self._refilled_at: dict[NodeID, float] = {}
 
     @property
@@ -75,7 +76,7 @@ class Sessions:
         frames.bytes_max = REPORT_BYTES_MAX
         try:
             async with trio.open_nursery() as nursery:
-                session = self._newest[node_id] = _Session(self, node_id, frames, nursery)
+                session = self._newest[node_id] = _Session(self, node_id, connection, nursery)
                 self._open[session] = None
                 try:
                     session.update()
@@ -138,8 +139,8 @@ class Sessions:
             self._ids = nodes.revision, dict(sorted((each.manager_address, each.id) for each in nodes if each.peer))
         return self._ids[1]
 
-    async def take(self, node_id: NodeID, report: Report) -> bool:
-        """Return whether the session is over."""
+    async def take(self, node_id: NodeID, report: Report, remote: str) -> bool:
+        """Record a heartbeat that came from the IP address `remote`. Return whether the session is over."""
         self._heard[node_id] = trio.current_time()
         self._known[node_id] = tuple(each for each in self._manager_ids() if each in report.managers)
         at = self._manager.now_ns()
@@ -149,15 +150,28 @@ class Sessions:
             await self._execute(ReportNodeDown(node_id=node_id, at=at, message=LEFT if report.has_left else STOPPED))
             return True
         node = self._manager.views.nodes.get(node_id)
-        description, address = _presentable(report.description), printable(report.address[:NAME_LENGTH_MAX])
-        said = (NodeStatus.READY, description, address)
-        if (
-            node is not None
-            and (node.status, node.description, node.address) != said
-            and self._spend_allowance(node_id)
-        ):
-            await self._execute(ReportNodeReady(node_id=node_id, at=at, description=description, address=address))
+        if node is not None:
+            await self._record_ready(node, report, remote)
         return False
+
+    async def _record_ready(self, node: NodeState, report: Report, remote: str) -> None:
+        """As in swarmkit, a worker's address is that of its connection, because `node.ip` places tasks by it."""
+        description = presentable(report.description)
+        address = printable(report.address[:NAME_LENGTH_MAX]) if node.peer else remote
+        if description != node.description:
+            description = self._own_identities(node, description)
+        is_known = (node.status, node.description, node.address) == (NodeStatus.READY, description, address)
+        if not is_known and self._spend_allowance(node.id):
+            at = self._manager.now_ns()
+            await self._execute(ReportNodeReady(node_id=node.id, at=at, description=description, address=address))
+
+    def _own_identities(self, node: NodeState, claimed: NodeDescription) -> NodeDescription:
+        others = (other for other in self._manager.views.nodes if other.id != node.id)
+        description = without_foreign_identities(claimed, others)
+        if description != claimed and node.id not in self._impostors:
+            self._impostors.add(node.id)
+            logger.warning("node %s reports the WireGuard key or the CSI id of another node, which keeps it", node.id)
+        return description
 
     async def lost(self, node_id: NodeID, gone: PeerGone) -> None:
         """A connection from a node has ended. The leader reports the node down at once if its host is silent, unless it
@@ -223,26 +237,14 @@ class Sessions:
             await self._execute(ReportNodeDown(node_id=node.id, at=at, message=SILENT))
 
 
-def _presentable(said: NodeDescription) -> NodeDescription:
-    """One node must neither make `docker node ls` fail nor write rows of its own into it."""
-    return replace(
-        said,
-        hostname=printable(said.hostname[:NAME_LENGTH_MAX]),
-        engine_version=printable(said.engine_version[:NAME_LENGTH_MAX]),
-        nano_cpus=min(said.nano_cpus, INT64_MAX),
-        memory_bytes=min(said.memory_bytes, INT64_MAX),
-        generic_resources={kind: min(amount, INT64_MAX) for kind, amount in said.generic_resources.items()},
-        csi=tuple(replace(each, volumes_max=min(each.volumes_max, INT64_MAX)) for each in said.csi),
-    )
-
-
 class _Session:
     """One node's session. A leader has thousands, so only its receiver has a task all the time."""
 
-    def __init__(self, sessions: Sessions, node_id: NodeID, frames: Frames, nursery: trio.Nursery) -> None:
+    def __init__(self, sessions: Sessions, node_id: NodeID, connection: SecureStream, nursery: trio.Nursery) -> None:
         self._sessions = sessions
         self._node_id = node_id
-        self._frames = frames
+        self._frames = connection.frames
+        self._remote = connection.remote
         self._nursery = nursery
         self._given: Orders | None = None
         self._certificate = b""
@@ -266,7 +268,7 @@ class _Session:
             self._is_sending = False
             if self._was_updated:
                 self.update()
-        return await self._sessions.take(self._node_id, report)
+        return await self._sessions.take(self._node_id, report, self._remote)
 
     async def _renew(self) -> None:
         """Sign beside the heartbeats, because an external CA may be slow."""

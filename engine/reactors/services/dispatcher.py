@@ -182,7 +182,9 @@ class Dispatcher:
                     seen=self._bounded(task, seen),
                 )
                 for task_id, seen in message.seen.items()
-                if (task := self._views.tasks.get(task_id)) and seen.phase.rank <= Phase.REJECTED.rank
+                if (task := self._views.tasks.get(task_id))
+                and task.node_id == node_id
+                and seen.phase.rank <= Phase.REJECTED.rank
             ]
             if commands:
                 await self._log.execute(*commands, cause=cause)

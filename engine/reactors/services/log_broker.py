@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.node import NodeStatus
+from engine.aggregates.task import TaskState
 from engine.aggregates.values.cluster import ID_BYTES, NodeID, new_id
 from engine.aggregates.values.rfc3339 import fixed_time
 from engine.drivers.ports.logs import LogEntry, LogQuery
@@ -134,15 +135,15 @@ class LogBroker:
         subscription = self._subscriptions.get(key)
         if subscription is None or node_id in subscription.connected | subscription.finished:
             return
+        wanted = subscription.wanted
+        if node_id not in self._nodes(wanted):
+            return
 
         async def receive() -> None:
             with contextlib.suppress(trio.ClosedResourceError):
                 while (batch := await frames.receive(LOG_LINES)) is not None:
                     task = self._manager.views.tasks.get(batch.task_id)
-                    if task is not None and (task.node_id, task.service_id) == (
-                        node_id,
-                        subscription.wanted.service_id,
-                    ):
+                    if task is not None and task.node_id == node_id and _is_asked_for(task, wanted):
                         await subscription.sender.send((node_id, _checked(batch)))
                         subscription.resume.update((task.id, time[:TIME_LENGTH]) for _, _, time, _ in batch.lines[-1:])
                     await frames.send(True)
@@ -154,6 +155,10 @@ class LogBroker:
         finally:
             subscription.connected.remove(node_id)
             subscription.changed.notify()
+
+
+def _is_asked_for(task: TaskState, wanted: LogsWanted) -> bool:
+    return task.service_id == wanted.service_id and wanted.task_id in ("", task.id)
 
 
 def _checked(batch: LogLines) -> LogLines:

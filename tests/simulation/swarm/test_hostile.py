@@ -138,7 +138,7 @@ async def test_a_long_name_is_cut_before_it_is_escaped(swarm: Swarm) -> None:
         await frames.send(Report(NodeDescription(hostname=long, engine_version=long), long))
         await trio.sleep(0.05)
     node = first.manager.views.nodes.find(worker.status.node_id)
-    assert {node.description.hostname, node.description.engine_version, node.address} == {r"\x01" * 255}
+    assert {node.description.hostname, node.description.engine_version} == {r"\x01" * 255}
 
 
 @given(1, others=1)
@@ -171,3 +171,21 @@ async def test_only_a_node_that_may_get_tasks_adds_a_guest(swarm: Swarm) -> None
         await must(first, "POST", path, {"Role": "worker", "Availability": "drain"})
         assert "availability is drain" in (await ask_for_guest(worker, first, "c" * 64)).words
     assert list(first.manager.views.networks.find("net").guests) == ["a" * 64]
+
+
+@given(1, 2)
+async def test_a_worker_takes_neither_the_keys_nor_the_address_of_another_node(swarm: Swarm) -> None:
+    first, owner, thief = swarm.hosts
+    description = NodeDescription(tunnel_key=b"k" * 32, csi=(CsiNode(plugin="san", node_id="disk-host-2"),))
+    async with contextlib.AsyncExitStack() as stack:
+        for host in (owner, thief):
+            frames = (await identity_of(host).dial(first.address)).frames
+            stack.push_async_callback(frames.aclose)
+            await frames.send(SessionHello())
+            await frames.send(Report(description, owner.address))
+            await trio.sleep(0.01)
+        nodes = [first.manager.views.nodes.find(host.status.node_id) for host in (owner, thief)]
+    assert [(node.description, node.address) for node in nodes] == [
+        (description, owner.address),
+        (NodeDescription(), thief.address),
+    ]
