@@ -157,7 +157,6 @@ async def many_workers(managers: Hosts) -> None:
     swarm, network, key = manager.json("/swarm"), TlsNetwork(), certificates.new_key()
     stranger = partial(dial, network, ports[0], Credentials((swarm["TLSInfo"]["TrustRoot"],)))
     addresses = NodeAddresses(local="127.0.0.1", listen="0.0.0.0:2377", advertise="127.0.0.1:2377")
-    request = AskToJoin(swarm["JoinTokens"]["Worker"], certificates.request_of(key), addresses, Availability.ACTIVE)
     workers: list[Worker] = []
     assigned = set[str]()
 
@@ -168,9 +167,9 @@ async def many_workers(managers: Hosts) -> None:
         for engine, used in zip(managers.engines, before):
             print(f"  {(cpu_s(engine) - used) * 100 / seconds:.2f} % of a core, {memory(engine):.1f} MiB", flush=True)
 
-    async def join() -> None:
+    async def join(token: str) -> None:
         async with contextlib.aclosing((await stranger()).frames) as frames:
-            await frames.send(request)
+            await frames.send(AskToJoin(token, certificates.request_of(key), addresses, Availability.ACTIVE))
             joined = await frames.receive(JOIN_REPLY)
         workers.append(Worker(Credentials(joined.roots, key, joined.certificate), ports))
         await workers[-1].introduce()
@@ -179,9 +178,10 @@ async def many_workers(managers: Hosts) -> None:
     manager.cli("swarm", "update", "--dispatcher-heartbeat", "1h")
     async with trio.open_nursery() as nursery:
         while len(workers) < NODES:
+            token = manager.out("swarm", "join-token", "--rotate", "-q", "worker")  # Each admits few from one address.
             async with trio.open_nursery() as joining:
                 for _ in range(20):
-                    joining.start_soon(join)
+                    joining.start_soon(join, token)
         await trio.sleep(2)
         await at_rest(f"with {NODES} nodes in its log")
         manager.cli("swarm", "update", "--dispatcher-heartbeat", f"{HEARTBEAT_S}s")

@@ -16,6 +16,7 @@ from engine.aggregates.cluster import AddManager
 from engine.aggregates.decider import Cause, Command, Rejected
 from engine.aggregates.node import AdmitNode, NodeStatus
 from engine.aggregates.values.cluster import NodeSpec, Role
+from engine.aggregates.values.sealed import EncryptedValue
 from engine.errors import Fault, PortError
 from engine.eventlog.replicated import NO_LEADER
 from engine.peers.certificates import Identity
@@ -41,6 +42,7 @@ from engine.peers.frames import (
     SessionHello,
     TasksHello,
 )
+from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.swarm import JOIN_S, is_address
 from engine.raft.messages import PeerID
@@ -50,6 +52,14 @@ if TYPE_CHECKING:
 
 CALLS_MAX = 256
 """The maximal number of concurrent calls of one manager. Further calls wait."""
+HOST_JOINS, HOST_JOIN_S = 30, 60.0
+"""A token admits this many nodes from one address at once, and then one in this time."""
+TOKEN_JOINS, TOKEN_JOIN_S = 1000, 5.0
+"""The same from all addresses together."""
+NODES_MAX = 10_000
+TOO_MANY_JOINS = (
+    "too many nodes have joined with this token: try again later, or replace it with `docker swarm join-token --rotate`"
+)
 NO_TOKEN = "A valid join token is necessary to join this cluster"  # noqa: S105 - words, not a token
 
 
@@ -63,6 +73,8 @@ class PeerRequests:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
         self._incoming: dict[PeerID, trio.CancelScope] = {}
+        self._joins_by_host = RateLimit(HOST_JOINS, HOST_JOIN_S)
+        self._joins_by_token = RateLimit(TOKEN_JOINS, TOKEN_JOIN_S)
 
     async def handle(self, first: FirstFrame, connection: SecureStream) -> None:
         """Raises PeerGone, and PortError for refused requests."""
@@ -80,7 +92,7 @@ class PeerRequests:
                 await connection.frames.send(RootIs(root) if root else Refused("this manager is being prepared"))
             case AskToJoin():
                 with trio.move_on_after(JOIN_S):
-                    await connection.frames.send(await self._join(first))
+                    await connection.frames.send(await self._join(first, connection.remote))
             case RaftHello():
                 self._check_manager(connection.identity, first.history, first.sender)
                 if first.to != self._manager.log.id:
@@ -150,7 +162,7 @@ class PeerRequests:
                 self._check_manager(connection.identity, hello.history)
                 nursery.start_soon(answer, call)
 
-    async def _join(self, asked: AskToJoin) -> Joined | Refused:
+    async def _join(self, asked: AskToJoin, remote: str) -> Joined | Refused:
         manager = self._manager
         if not await manager.refresh():  # the token may have been rotated
             return Refused(NO_LEADER)
@@ -166,6 +178,10 @@ class PeerRequests:
             return Refused("the advertised address must be an IP address with a port", code="InvalidArgument")
         if role is Role.MANAGER and asked.cannot_listen:
             return Refused(asked.cannot_listen, code="Unknown")
+        if role is Role.WORKER and len(manager.views.nodes) >= NODES_MAX:
+            return Refused(f"the swarm has {NODES_MAX} nodes: remove some with `docker node rm`", code="Unknown")
+        if not self._count_join(tokens[role], remote):
+            return Refused(TOO_MANY_JOINS, code="ResourceExhausted")
         node_id, at = manager.new_node_id(), manager.now_ns()
         peer = manager.new_peer() if role is Role.MANAGER else PeerID(0)
         admit = AdmitNode(
@@ -192,6 +208,13 @@ class PeerRequests:
             manager=manager.keys_for(peer),
             history=manager.history,
         )
+
+    def _count_join(self, token: EncryptedValue, remote: str) -> bool:
+        """Return whether a token may admit another node now. A rotated token begins anew, so the thief of the old one
+        cannot keep other nodes out."""
+        if not (self._joins_by_host.allows((token.box, remote)) and self._joins_by_token.spend(token.box)):
+            return False
+        return self._joins_by_host.spend((token.box, remote))
 
     # -- who may ask ---------------------------------------------------------------------------------------------------
 

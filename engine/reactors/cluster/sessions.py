@@ -19,6 +19,7 @@ from engine.aggregates.node import LEFT, SILENT, STOPPED, NodeState, NodeStatus,
 from engine.aggregates.values.cluster import NodeDescription, NodeID
 from engine.errors import PortError
 from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, PeerGone, Refused, Report
+from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.node_claims import NAME_LENGTH_MAX, presentable, without_foreign_identities
 from engine.printable import printable
@@ -53,7 +54,8 @@ class Sessions:
         """By node, the managers that it has reported to know."""
         self._last_warning = ""
         self._impostors: set[NodeID] = set()
-        self._refilled_at: dict[NodeID, float] = {}
+        self._allowance = RateLimit(BURST, REFILL_S)
+        """A report that exceeds it is dropped, and the node's next heartbeat says the same again."""
 
     @property
     def period_s(self) -> float:
@@ -92,19 +94,10 @@ class Sessions:
                 if isinstance(gone, PeerGone):
                     await self.lost(node_id, gone)
 
-    def _spend_allowance(self, node_id: NodeID) -> bool:
-        """Take one from a node's allowance. If there is none, its next heartbeat says the same again."""
-        now = trio.current_time()
-        refilled_at = max(self._refilled_at.get(node_id, now), now) + REFILL_S
-        if refilled_at > now + BURST * REFILL_S:
-            return False
-        self._refilled_at[node_id] = refilled_at
-        return True
-
     async def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
         """Return b"" if none can be signed now. The node stays ready, and asks again."""
         try:
-            return await self._manager.authority.renew(node_id, request) if self._spend_allowance(node_id) else b""
+            return await self._manager.authority.renew(node_id, request) if self._allowance.spend(node_id) else b""
         except PortError as error:
             if error.message != self._last_warning:
                 logger.warning("the certificate of node %s is not renewed yet: %s", node_id, error.message)
@@ -161,7 +154,7 @@ class Sessions:
         if description != node.description:
             description = self._own_identities(node, description)
         is_known = (node.status, node.description, node.address) == (NodeStatus.READY, description, address)
-        if not is_known and self._spend_allowance(node.id):
+        if not is_known and self._allowance.spend(node.id):
             at = self._manager.now_ns()
             await self._execute(ReportNodeReady(node_id=node.id, at=at, description=description, address=address))
 

@@ -8,8 +8,10 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from engine.aggregates.decider import Rejected
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import Availability, CsiNode, NodeDescription
+from engine.aggregates.values.interfaces import HostInterface
 from engine.drivers.ports.peers import Credentials
 from engine.errors import PortError
 from engine.peers import certificates
@@ -18,7 +20,10 @@ from engine.peers.frames import Refused as RefusedFrame
 from engine.peers.secure import dial
 from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
 from engine.peers.task_frames import TO_NODE, GuestAnswer, GuestReport
+from engine.planning.swarm import JoinSwarm
 from engine.reactors.cluster.identity import NodeIdentity
+from engine.reactors.cluster.joining import ask_to_join
+from engine.reactors.cluster.peer_requests import HOST_JOIN_S, HOST_JOINS
 from engine.reactors.cluster.sessions import BURST
 from engine.reactors.services.manager_side import RemoteManagers
 from tests.simulation.swarm.hosts import Host
@@ -189,3 +194,21 @@ async def test_a_worker_takes_neither_the_keys_nor_the_address_of_another_node(s
         (description, owner.address),
         (NodeDescription(), thief.address),
     ]
+
+
+@given(1, others=2)
+async def test_a_join_token_admits_nodes_at_a_limited_rate(swarm: Swarm) -> None:
+    first, thief, honest = swarm.hosts
+    token = (await must(first, "GET", "/swarm"))["JoinTokens"]["Worker"]
+    request = JoinSwarm(managers=(first.address,), token=token)
+    interfaces = [HostInterface(name="eth0", addresses=(thief.address,))]
+    for _ in range(HOST_JOINS):
+        await ask_to_join(thief.peers, request, interfaces)
+    with pytest.raises(Rejected, match="too many nodes have joined with this token"):
+        await ask_to_join(thief.peers, request, interfaces)
+    assert len(first.manager.views.nodes) == 1 + HOST_JOINS
+    await swarm.join(honest, "Worker", first)
+    await trio.sleep(HOST_JOIN_S)
+    await ask_to_join(thief.peers, request, interfaces)
+    await swarm.rotate("WorkerToken", first)
+    await swarm.join(thief, "Worker", first)
