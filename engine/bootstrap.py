@@ -14,6 +14,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
@@ -368,6 +369,7 @@ def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:
 
 def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) -> LinuxNetworking:
     return LinuxNetworking(
+        Path(config.exec_root),
         NetworkingOptions(
             firewall=config.iptables,
             policy=Policy(
@@ -378,6 +380,7 @@ def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) 
             relays=config.userland_proxy,
             id_map=id_map,
             prepared=False,
+            engine_version=ENGINE_VERSION,
             engine_id=roots.engine_id(config.data_root, SystemEntropy(), config.exec_root),
             pool_size=0 if read_only else NetworkingOptions().pool_size,
         ),

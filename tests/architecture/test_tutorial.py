@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from tests.architecture.imports import ROOT
+from tests.support.netns import new_networking
 
 SNIPPET = re.compile(r"```python\n# (\S+)\.py\n(.*?)```", re.DOTALL)
 
@@ -43,7 +43,7 @@ async def test_the_endpoint_of_the_tutorial_keeps_remarks(tutorial: dict[str, An
 
 
 def test_the_driver_of_the_tutorial_can_be_chosen(tutorial: dict[str, Any]) -> None:
-    networking = LinuxNetworking(drivers=(*NETWORK_DRIVERS, tutorial["cable"].Cable()))
+    networking = new_networking(drivers=(*NETWORK_DRIVERS, tutorial["cable"].Cable()))
     assert "cable" in networking.networks.drivers
 
 

@@ -219,7 +219,11 @@ async def test_a_container_is_told_the_names_of_its_networks_until_nobody_serves
     assert await names(world, one, "other") == []
     for _ in range(2):
         await resolver.stop_serving(one.container_id)
-    assert await names(world, one, "db") == []
+    with trio.fail_after(30):
+        while True:  # The resolver closes its sockets in the background, and drops a query that arrives meanwhile.
+            with trio.move_on_after(0.2):
+                if await names(world, one, "db") == []:
+                    break
 
 
 async def names(world: World, container: Container, *asked: str) -> list[str]:

@@ -10,12 +10,11 @@ import pytest
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import NetworkDriver
 from engine.drivers.linux.network import links, netlink
-from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.ports.network import Join, NetworkSpec
 from engine.errors import Fault, PortError
-from tests.support.netns import OUTSIDE_ADDRESS, link_names, open_world
+from tests.support.netns import OUTSIDE_ADDRESS, link_names, new_networking, open_world
 
 pytestmark = pytest.mark.root
 
@@ -60,7 +59,7 @@ async def test_a_driver_of_another_kind_connects_containers(namespace: None) -> 
 
 async def test_a_driver_that_is_not_in_the_table_is_not_there(namespace: None) -> None:
     spec = NetworkSpec(network_id=NetworkID(secrets.token_hex(32)), name="lines", driver="cable")
-    networking = LinuxNetworking()
+    networking = new_networking()
     with pytest.raises(PortError, match='network driver "cable" is not implemented'):
         await networking.networks.create(spec)
 

@@ -15,11 +15,20 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ContainerID, NetworkID
-from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.ports.network import NetworkSpec, Opening
 from engine.errors import PortError
-from tests.support.netns import HOST_ADDRESS, Container, World, link_names, mended, open_world, published, running
+from tests.support.netns import (
+    HOST_ADDRESS,
+    Container,
+    World,
+    link_names,
+    mended,
+    new_networking,
+    open_world,
+    published,
+    running,
+)
 
 pytestmark = pytest.mark.root
 HOST = -1
@@ -295,7 +304,7 @@ async def test_a_container_does_not_reach_what_the_host_serves_on_loopback(names
     spec = NetworkSpec(
         network_id=NetworkID("ab" * 32), name="n", driver="bridge", subnets=("172.18.0.0/16",), gateways=("172.18.0.1",)
     )
-    before = LinuxNetworking(NetworkingOptions(pool_size=1))
+    before = new_networking(NetworkingOptions(pool_size=1))
     async with running(before):
         await before.networks.create(spec)
     if not firewall:

@@ -32,6 +32,7 @@ from tests.support.netns import (
     Container,
     World,
     link_names,
+    new_networking,
     open_world,
     running,
 )
@@ -63,7 +64,7 @@ class Side:
 @contextlib.asynccontextmanager
 async def two_hosts() -> AsyncIterator[tuple[World, Side, Side]]:
     async with open_world() as world, contextlib.AsyncExitStack() as stack:
-        second = LinuxNetworking(NetworkingOptions(pool_size=1))
+        second = new_networking(NetworkingOptions(pool_size=1))
         with open("/proc/thread-self/ns/net") as home, namespaces.entered(world.outside_fd, home.fileno()):
             await stack.enter_async_context(running(second))
         near = await Side().begin(world, world.networking, 1, HOST_ADDRESS)

@@ -15,7 +15,6 @@ import pytest
 import trio
 
 from engine.drivers.linux.network import userland_proxy
-from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.ports.network import NetworkSpec
 from engine.errors import PortError
@@ -26,6 +25,7 @@ from tests.support.netns import (
     World,
     link_names,
     mended,
+    new_networking,
     open_world,
     published,
     running,
@@ -135,7 +135,7 @@ async def test_published_ports_survive_the_engine_and_are_adopted(namespace: Non
             for reservation in held.reservations:
                 reservation.close()
         assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
-        second = LinuxNetworking(NetworkingOptions(pool_size=1))
+        second = new_networking(NetworkingOptions(pool_size=1))
         async with running(second):
             assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
             await second.networks.create(spec)

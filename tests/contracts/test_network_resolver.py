@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import signal
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import dnslib
@@ -15,10 +17,12 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ContainerID
-from engine.drivers.linux.network.driver import LinuxNetworking
-from engine.drivers.linux.network.resolver import LinuxResolver
+from engine.drivers.linux.network import dns_server, resolver_protocol
+from engine.drivers.linux.network import resolver as linux_resolver
+from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.ports.network import NameRecord, NetworkSpec, Resolver
-from tests.support.netns import Container, World, link_names
+from tests.support.netns import Container, World, link_names, new_networking, open_world, running
+from tests.support.processes import resolvers
 
 pytestmark = pytest.mark.root
 RESOLVER = "127.0.0.11"
@@ -45,6 +49,15 @@ class Site:
 
 
 @pytest.fixture
+async def world(namespace: None, tmp_path: Path) -> AsyncIterator[World]:
+    async with open_world(exec_root=tmp_path) as opened:
+        yield opened
+    log = tmp_path / "resolver.log"
+    assert not log.exists() or log.read_text() == ""
+    assert resolvers(tmp_path) == []
+
+
+@pytest.fixture
 async def site(world: World) -> Site:
     first = await world.network(18, name="front", ipv6=True)
     second = await world.network(19, name="back.end")
@@ -61,13 +74,15 @@ async def site(world: World) -> Site:
     resolver.publish(second.network_id, [NameRecord(name="db", ipv4_address="172.19.0.9", container_name="db")])
     networks = (first.network_id, second.network_id)
     await resolver.serve(container.container_id, container.netns_fd, networks, ["127.0.0.53"])
-    return Site(world, container, first, second)
+    site = Site(world, container, first, second)
+    await site.ask("db")  # Waits until the process has started.
+    return site
 
 
 async def exchange_udp(world: World, netns_fd: int, server: str, packet: bytes) -> bytes:
     opened = await world.inside(netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     opened.setblocking(False)
-    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(6):
+    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(20):
         await client.connect((server, 53))
         await client.send(packet)
         return await client.recv(65535)
@@ -76,7 +91,7 @@ async def exchange_udp(world: World, netns_fd: int, server: str, packet: bytes) 
 async def exchange_tcp(world: World, netns_fd: int, server: str, packet: bytes) -> bytes:
     opened = await world.inside(netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM))
     opened.setblocking(False)
-    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(6):
+    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(20):
         await client.connect((server, 53))
         await client.send(struct.pack(">H", len(packet)) + packet)
         received = b""
@@ -124,7 +139,7 @@ def addresses(answer: dnslib.DNSRecord) -> list[str]:
 
 
 async def test_the_driver_has_the_shape_of_the_port() -> None:
-    resolver: Resolver = LinuxNetworking().resolver
+    resolver: Resolver = new_networking().resolver
     assert resolver is not None
 
 
@@ -226,6 +241,120 @@ async def test_a_server_that_a_user_named_is_asked_from_the_container(site: Site
         given = dnslib.DNSRecord.parse(await exchange_udp(site.world, served.netns_fd, RESOLVER, packet))
         assert given.header.rcode == dnslib.RCODE.NOERROR
     assert asked == []
+
+
+async def test_sockets_inside_a_container_are_used_again_from_new_ports(site: Site) -> None:
+    """More queries than there are sockets, past an upstream that refuses them."""
+    world, container = site.world, site.container
+    ports = set()
+    udp = trio.socket.from_stdlib_socket(
+        await world.inside(container.netns_fd, lambda: socket.socket(type=socket.SOCK_DGRAM))
+    )
+    tcp = await world.inside(container.netns_fd, lambda: socket.create_server(("127.0.0.54", 53)))
+    await udp.bind(("127.0.0.54", 53))
+
+    async def serve_udp() -> None:
+        with udp:
+            while True:
+                packet, client = await udp.recvfrom(512)
+                ports.add(client[1])
+                await udp.sendto(dnslib.DNSRecord.parse(packet).reply().pack(), client)
+
+    async def serve_tcp(stream: trio.SocketStream) -> None:
+        reply = dnslib.DNSRecord.parse((await stream.receive_some())[2:]).reply().pack()
+        await stream.send_all(struct.pack(">H", len(reply)) + reply)
+
+    world.nursery.start_soon(serve_udp)
+    world.nursery.start_soon(
+        trio.serve_listeners, serve_tcp, [trio.SocketListener(trio.socket.from_stdlib_socket(tcp))]
+    )
+    upstreams = ["127.0.0.99", "127.0.0.54"]
+    await world.networking.resolver.serve(container.container_id, container.netns_fd, (), upstreams, inside=True)
+    for over_tcp in [False] * 50 + [True] * 10:
+        assert (await site.ask("example.com", tcp=over_tcp)).header.rcode == dnslib.RCODE.NOERROR
+    assert len(ports) > 40
+
+
+async def test_no_query_is_lost_while_a_killed_resolver_is_replaced(site: Site, tmp_path: Path) -> None:
+    (killed,) = resolvers(tmp_path)
+    os.kill(killed, signal.SIGKILL)
+    assert addresses(await site.ask("web")) == ["172.18.0.5"]
+    assert resolvers(tmp_path) not in ([], [killed])
+
+
+async def test_a_stalled_resolver_holds_nobody_up_and_misses_no_change(site: Site, tmp_path: Path) -> None:
+    port = site.world.networking.resolver
+    other = await site.world.container(site.first, 3)
+    await port.serve(other.container_id, other.netns_fd, (), [])
+    (pid,) = resolvers(tmp_path)
+    os.kill(pid, signal.SIGSTOP)
+    for number in range(2000):  # More than the socket holds.
+        port.publish(site.first.network_id, [NameRecord(name=f"n{number}", ipv4_address="172.18.0.7")])
+    assert await port.stop_serving(other.container_id) is False
+    os.kill(pid, signal.SIGCONT)
+    with trio.fail_after(30):
+        while not (await site.ask("n1999")).rr:
+            pass
+
+
+async def test_the_process_runs_only_while_needed_and_is_replaced_if_it_hangs(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(linux_resolver, "CHECK_INTERVAL_S", 0.5)
+    monkeypatch.setattr(linux_resolver, "IDLE_S", 0)
+    spec = await world.network(18)
+    site, port = Site(world, await world.container(spec, 2), spec, spec), world.networking.resolver
+    port.publish(spec.network_id, [NameRecord(name="web", ipv4_address="172.18.0.5")])
+    assert resolvers(tmp_path) == []
+    await port.serve(site.container.container_id, site.container.netns_fd, [spec.network_id], [])
+    await site.ask("web")
+    os.kill(*resolvers(tmp_path), signal.SIGSTOP)
+    assert addresses(await site.ask("web")) == ["172.18.0.5"]
+    await port.stop_serving(site.container.container_id)
+    await until(lambda: not resolvers(tmp_path))
+
+
+async def test_another_version_replaces_the_resolver_without_losing_a_query(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The remote names stay until the next engine publishes them, and the last resolver ends with its container."""
+    spec = await world.network(18)
+    site = Site(world, await world.container(spec, 2), spec, spec)
+    records = [NameRecord(name="service", ipv4_address="172.18.0.5")]
+    first_process = await trio.lowlevel.open_process(["sleep", "600"])
+
+    async def adopt(port: Resolver) -> None:
+        await port.serve(site.container.container_id, site.container.netns_fd, [spec.network_id], [])
+        port.watch(site.container.container_id, first_process.pid)
+        port.publish(spec.network_id, [])
+
+    try:
+        old = new_networking(NetworkingOptions(pool_size=0, engine_version="1"), exec_root=tmp_path)
+        async with running(old):
+            await adopt(old.resolver)
+            old.resolver.publish(spec.network_id, records, remote=True)
+            await site.ask("service")
+        (old_pid,) = resolvers(tmp_path)
+        monkeypatch.setattr(linux_resolver, "CHECK_INTERVAL_S", 1.0)
+        new = new_networking(NetworkingOptions(pool_size=0, engine_version="2"), exec_root=tmp_path)
+        async with running(new):
+            await adopt(new.resolver)
+            assert addresses(await site.ask("service")) == ["172.18.0.5"]
+            new.resolver.publish(spec.network_id, records, remote=True)
+            with trio.fail_after(30):
+                while old_pid in resolvers(tmp_path):
+                    assert addresses(await site.ask("service")) == ["172.18.0.5"]
+        assert addresses(await site.ask("service")) == ["172.18.0.5"]
+    finally:
+        first_process.kill()
+        await first_process.wait()
+    await until(lambda: not resolvers(tmp_path))
+
+
+async def until(is_true: Callable[[], bool]) -> None:
+    with trio.fail_after(30):
+        while not is_true():
+            await trio.sleep(0.05)
 
 
 async def test_without_an_upstream_that_answers_the_question_fails(site: Site) -> None:
@@ -348,7 +477,7 @@ async def test_what_is_no_question_is_refused_while_no_upstream_answers(site: Si
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
 
 
-async def test_questions_changed_at_random_fail_alone(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+async def test_questions_changed_at_random_fail_alone(site: Site) -> None:
     """Invalid packets from outside, with bytes changed, added and removed, cause no unexpected error."""
     chance = random.Random(7)
     seeds = [
@@ -370,7 +499,6 @@ async def test_questions_changed_at_random_fail_alone(site: Site, caplog: pytest
             with trio.move_on_after(0.01):
                 await exchange_tcp(site.world, site.container.netns_fd, RESOLVER, chance.choice(packets))
         assert addresses(await site.ask("web")) == ["172.18.0.5"]
-    assert not [record for record in caplog.records if record.name == "ishmael.bulkhead"]
 
 
 async def test_records_that_point_into_each_other_do_not_hold_the_engine_up(site: Site) -> None:
@@ -385,19 +513,26 @@ async def test_records_that_point_into_each_other_do_not_hold_the_engine_up(site
 
 
 async def test_an_unexpected_error_fails_one_question_and_is_logged_once(
-    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    namespace: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    answer = LinuxResolver.answer
-
-    def broken(self: LinuxResolver, networks: Any, query: dnslib.DNSRecord, **options: Any) -> Any:
+    def broken(zones: Any, query: dnslib.DNSRecord, turn: int) -> dnslib.DNSRecord:
         if str(query.q.qname) == "breaks.":
             raise RuntimeError("nobody expects this")
-        return answer(self, networks, query, **options)
+        return query.reply()
 
-    monkeypatch.setattr(LinuxResolver, "answer", broken)
-    for _ in range(5):
-        assert (await site.ask("breaks")).header.rcode == dnslib.RCODE.SERVFAIL
-        assert addresses(await site.ask("web")) == ["172.18.0.5"]
+    monkeypatch.setattr(dns_server, "answer_from_zones", broken)
+    udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    udp.bind((RESOLVER, 53))
+    request = resolver_protocol.Serve(
+        container_id=ContainerID("e" * 64), netns_inode=0, networks={}, links={}, upstreams=(), inside=False
+    )
+    async with trio.open_nursery() as nursery:
+        dns_server.DnsServer(nursery, lambda: None).serve(request, [udp, socket.create_server((RESOLVER, 53))])
+        with trio.socket.socket(type=socket.SOCK_DGRAM) as client:
+            for name, code in [("breaks", dnslib.RCODE.SERVFAIL), ("web", dnslib.RCODE.NOERROR)] * 5:
+                await client.sendto(dnslib.DNSRecord.question(name).pack(), (RESOLVER, 53))
+                assert dnslib.DNSRecord.parse(await client.recv(512)).header.rcode == code
+        nursery.cancel_scope.cancel()
     told = [record for record in caplog.records if record.name == "ishmael.bulkhead"]
     assert len(told) == 1
     assert "nobody expects this" in str(told[0].exc_info)
@@ -468,7 +603,7 @@ async def test_a_client_that_keeps_its_socket_is_answered_by_the_engines_next_ru
     packet = dnslib.DNSRecord.question("web").pack()
     opened = await site.world.inside(site.container.netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     opened.setblocking(False)
-    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(6):
+    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(20):
         await client.connect((RESOLVER, 53))
         for owner in (site.container.container_id, ContainerID("e" * 64)):
             if owner != site.container.container_id:

@@ -16,18 +16,17 @@ import trio
 
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.linux.network import links, namespaces, netlink
-from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.ports.network import NetworkInventory, Networks, Sandboxes
 from engine.errors import PortError
-from tests.support.netns import HOST_ADDRESS, Container, World, link_names, mended, published, running
+from tests.support.netns import HOST_ADDRESS, Container, World, link_names, mended, new_networking, published, running
 
 pytestmark = pytest.mark.root
 HOST = -1
 
 
 async def test_the_driver_has_the_shape_of_the_ports() -> None:
-    networking = LinuxNetworking()
+    networking = new_networking()
     networks: Networks = networking.networks
     sandboxes: Sandboxes = networking.sandboxes
     assert networks is not None
@@ -265,7 +264,7 @@ async def test_a_killed_engine_leaves_bridges_and_ports_but_no_namespaces_of_its
     with netlink.open_socket(netlink.ROUTE) as route, trio.fail_after(10):
         while any(link.kind == "veth" for link in links.all_links(route)):
             await trio.sleep(0.01)  # the kernel destroys a namespace in the background, without an event
-    networking = LinuxNetworking(NetworkingOptions(pool_size=0))
+    networking = new_networking(NetworkingOptions(pool_size=0))
     async with running(networking):
         inventory = await networking.networks.inventory()
         assert len(inventory.bridges) == 1
@@ -322,7 +321,7 @@ async def test_a_bridge_of_an_earlier_engine_passes_to_the_new_network_of_its_na
 
 
 async def test_a_stopped_driver_gives_its_ports_back_and_a_new_one_keeps_the_forwarding_policy(world: World) -> None:
-    second = LinuxNetworking(NetworkingOptions(pool_size=1))
+    second = new_networking(NetworkingOptions(pool_size=1))
     async with running(second):
         spec = await world.network(18)
         container_id = ContainerID(secrets.token_hex(32))

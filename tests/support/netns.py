@@ -9,8 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shutil
 import socket
+import tempfile
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from pathlib import Path
 from typing import TypeVar
 
 import msgspec
@@ -227,6 +231,20 @@ def link_names() -> list[str]:
         return [link.get("ifname") for link in host.get_links()]
 
 
+def new_networking(
+    options: NetworkingOptions = _OPTIONS,
+    drivers: Sequence[LinkDriver] = NETWORK_DRIVERS,
+    exec_root: Path | None = None,
+) -> LinuxNetworking:
+    """Return a driver. Without an exec root it gets a temporary one, which lasts as long as the driver."""
+    if exec_root is not None:
+        return LinuxNetworking(exec_root, options, drivers)
+    temporary = Path(tempfile.mkdtemp(prefix="ishmael-test-"))
+    networking = LinuxNetworking(temporary, options, drivers)
+    weakref.finalize(networking, shutil.rmtree, temporary, ignore_errors=True)
+    return networking
+
+
 @contextlib.asynccontextmanager
 async def running(networking: LinuxNetworking) -> AsyncIterator[None]:
     async with trio.open_nursery() as nursery:
@@ -239,7 +257,9 @@ async def running(networking: LinuxNetworking) -> AsyncIterator[None]:
 
 @contextlib.asynccontextmanager
 async def open_world(
-    options: NetworkingOptions = _OPTIONS, drivers: Sequence[LinkDriver] = NETWORK_DRIVERS
+    options: NetworkingOptions = _OPTIONS,
+    drivers: Sequence[LinkDriver] = NETWORK_DRIVERS,
+    exec_root: Path | None = None,
 ) -> AsyncIterator[World]:
     """Create the engine's host with a running driver, and an outside host connected by a cable that routes everything
     to it."""
@@ -248,7 +268,7 @@ async def open_world(
     outside = await thread.call(lambda: namespaces.make_sandbox({}))
     try:
         await thread.call(lambda: _connect_outside(outside.netns_fd, outside.route))
-        networking = LinuxNetworking(options, drivers)
+        networking = new_networking(options, drivers, exec_root)
         async with running(networking), trio.open_nursery() as nursery:
             world = World(networking, thread, outside.netns_fd, nursery)
             try:

@@ -18,6 +18,12 @@ def everybody(name: str) -> Iterator[tuple[int, bytes]]:
                 yield int(entry), content(int(entry), name)
 
 
+def resolvers(exec_root: os.PathLike[str]) -> list[int]:
+    """Return the pids of the resolver processes of an engine."""
+    path = os.fsencode(exec_root) + b"/resolver.sock"
+    return [pid for pid, title in everybody("cmdline") if path in title.split(b"\0")]
+
+
 def content(pid: int, name: str) -> bytes:
     """Raises OSError for an exited process."""
     fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)

@@ -221,8 +221,29 @@ class Resolver(Protocol):
         """inside: send queries to the upstreams from the container's namespace instead of the engine's."""
         ...
 
-    async def stop_serving(self, container_id: ContainerID) -> None: ...
+    def watch(self, container_id: ContainerID, pid: int) -> None:
+        """Serve a container until its first process ends, also while no engine runs.
 
-    def publish(self, network_id: NetworkID, records: Sequence[NameRecord]) -> None:
-        """Replace the DNS zone of a network."""
+        A sandbox that is not watched is served only as long as this engine runs. Does nothing if it is not served.
+        """
+        ...
+
+    async def stop_serving(self, container_id: ContainerID) -> bool:
+        """Close the sockets of a sandbox. Idempotent.
+
+        Returns:
+            False if they may keep its namespace alive a little longer, because the resolver is starting or stalled.
+        """
+        ...
+
+    async def release_unclaimed(self) -> None:
+        """Stop serving the sandboxes of an earlier engine for which this one has not called `serve`."""
+        ...
+
+    def publish(self, network_id: NetworkID, records: Sequence[NameRecord], *, remote: bool = False) -> None:
+        """Replace one of the two parts of a network's DNS zone. Until then, that of an earlier engine stays in force.
+
+        Args:
+            remote: The part that a swarm adds (services, containers of other nodes), instead of the local containers.
+        """
         ...

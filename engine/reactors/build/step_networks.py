@@ -96,7 +96,7 @@ class StepNetworks:
                 os.close(netns_fd)
                 if joined:  # Registered last, so that it comes before the release of any address.
                     undo.push_async_callback(
-                        sandboxes.leave, step_id, self._joins(step_id, hostname), sandbox_gone=True
+                        self._shared.disconnect, step_id, self._joins(step_id, hostname), sandbox_gone=True
                     )
         finally:
             with trio.CancelScope(shield=True):
@@ -112,7 +112,6 @@ class StepNetworks:
         await shared.join(container, netns_fd, self._joins(step_id, hostname))
         await shared.balance(netns_fd, endpoints)
         if self.has_resolver(endpoints):
-            undo.push_async_callback(context.ports.resolver.stop_serving, step_id)
             upstreams = context.config.dns or context.host_profile.resolv_conf().nameservers
             network_ids = [NetworkID(each.network_id) for each in endpoints]
             await context.ports.resolver.serve(step_id, netns_fd, network_ids, upstreams)

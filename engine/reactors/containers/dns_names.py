@@ -15,7 +15,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.network import NetworkState
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.etc_files import RESOLVER_ADDRESS
-from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.links import parse_link
 from engine.bulkhead import Bulkhead
 from engine.drivers.ports.network import NameRecord, OwnNames
@@ -47,8 +47,7 @@ class Names:
         if network.user_defined:
             containers = self._context.views.containers
             owners = {key: state for key in network.endpoints if (state := containers.get(key)) is not None}
-            shared = self._shared.get(network.network_id, ())
-            self._resolver.publish(network.network_id, (*name_records(network, owners), *shared))
+            self._resolver.publish(network.network_id, name_records(network, owners))
 
     def renamed(self, state: ContainerState) -> None:
         for network in self._context.views.networks:
@@ -60,7 +59,7 @@ class Names:
         before, self._shared = self._shared, records
         for network_id in before.keys() | records.keys():
             if before.get(network_id) != records.get(network_id):
-                self.publish(self._context.application.state(NETWORK, network_id))
+                self._resolver.publish(network_id, records.get(network_id, ()), remote=True)
 
     def resolving_of(self, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
         """Return the user-defined networks of the endpoints. Without any, the container does not use the engine's
@@ -106,6 +105,11 @@ class Names:
             await self._serve(state, netns_fd, state.endpoints)
         finally:
             os.close(netns_fd)
+        self.watch(state.container_id, state.pid)
+
+    def watch(self, container_id: ContainerID, pid: int) -> None:
+        """Keep serving a container that has started until it ends, even if the engine ends first."""
+        self._resolver.watch(container_id, pid)
 
     async def serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
         """Serve a namespace with these endpoints. Without a user-defined network there is nothing to serve."""

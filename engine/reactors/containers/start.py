@@ -236,6 +236,7 @@ class Starts:
             with trio.CancelScope(shield=True), contextlib.suppress(PortError):
                 await self._undo(state)
             raise
+        self._network.names.watch(state.container_id, pid)
         return pid, *self._held(state)
 
     async def _launch(self, state: ContainerState, correlation: str) -> int:

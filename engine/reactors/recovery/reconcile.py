@@ -104,6 +104,7 @@ class Reconcile:
         findings = compare(list(self._context.views.containers), inventory)
         for finding in findings:
             await self._settle(finding)
+        await self._context.ports.resolver.release_unclaimed()
         await self._fail_starts_of_tasks()
         await self._report_recovered(findings)
         await self._settle_execs(inventory)

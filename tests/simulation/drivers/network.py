@@ -226,6 +226,7 @@ class SimulatedResolver:
         self._gate = gate
         self._faults = faults
         self.zones: dict[str, tuple[NameRecord, ...]] = {}
+        self.remote_zones: dict[str, tuple[NameRecord, ...]] = {}
         self.served: dict[str, tuple[str, ...]] = {}
 
     async def serve(
@@ -243,15 +244,23 @@ class SimulatedResolver:
 
         await self._faults.perform(self._gate, "serve names", begin)
 
-    async def stop_serving(self, container_id: ContainerID) -> None:
+    async def stop_serving(self, container_id: ContainerID) -> bool:
         await self._faults.perform(
             self._gate, "stop serving names", lambda: self.served.pop(container_id, None), may_fail=False
         )
+        return True
 
-    def publish(self, network_id: NetworkID, records: Sequence[NameRecord]) -> None:
-        self.zones[network_id] = tuple(records)
+    def watch(self, container_id: ContainerID, pid: int) -> None:
+        pass
+
+    async def release_unclaimed(self) -> None:
+        pass
+
+    def publish(self, network_id: NetworkID, records: Sequence[NameRecord], *, remote: bool = False) -> None:
+        (self.remote_zones if remote else self.zones)[network_id] = tuple(records)
 
     def records(self, container_id: ContainerID, name: str) -> tuple[NameRecord, ...]:
         """Return the addresses that the container would get."""
-        zones = (self.zones.get(network_id, ()) for network_id in self.served.get(container_id, ()))
+        networks = self.served.get(container_id, ())
+        zones = (part.get(network_id, ()) for network_id in networks for part in (self.zones, self.remote_zones))
         return tuple(record for zone in zones for record in zone if record.name == name)

@@ -98,11 +98,13 @@ async def serve_connections(
     places: Places,
     client_of: Callable[[trio.SocketStream], Hashable],
     bulkhead: Bulkhead,
+    intake: trio.CancelScope | None = None,
 ) -> None:
     """Serve each connection in its own task, until cancelled. An error ends only its connection.
 
     Args:
         client_of: Returns the client in whose name a connection takes its place.
+        intake: Cancel it to accept no more connections. The call then returns when the open ones have ended.
     """
 
     async def serve_one(stream: trio.SocketStream) -> None:
@@ -116,4 +118,5 @@ async def serve_connections(
         def begin(stream: trio.SocketStream) -> None:
             nursery.start_soon(serve_one, stream, name="connection")
 
-        await accept_forever(listener, bulkhead, begin, places.free_one)
+        with intake or trio.CancelScope():
+            await accept_forever(listener, bulkhead, begin, places.free_one)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
@@ -24,10 +25,11 @@ _DEFAULTS = NetworkingOptions()
 
 class LinuxNetworking:
     """Implements the network's ports with one kernel. No I/O before `run`. drivers: the available ones, besides
-    bridge. uplink: of a rootless engine."""
+    bridge. uplink: of a rootless engine. exec_root: where the resolver process has its socket."""
 
     def __init__(
         self,
+        exec_root: Path,
         options: NetworkingOptions = _DEFAULTS,
         drivers: Sequence[LinkDriver] = NETWORK_DRIVERS,
         uplink: Uplink | None = None,
@@ -35,7 +37,7 @@ class LinuxNetworking:
         self._kernel = Kernel(options, drivers, uplink)
         self.networks = LinuxNetworks(self._kernel)
         self.sandboxes = LinuxSandboxes(self._kernel)
-        self.resolver = LinuxResolver(self._kernel)
+        self.resolver = LinuxResolver(self._kernel, exec_root)
         self.inspector = LinuxNetworkInspector(self._kernel, self.networks, self.sandboxes)
 
     def overlays(self) -> Overlays:
@@ -48,6 +50,9 @@ class LinuxNetworking:
         """Run until cancelled: `await nursery.start(networking.run)`. At the end, sockets, relays and pooled namespaces
         are released; bridges, veths and elements stay, because containers continue."""
         try:
-            await self._kernel.run(task_status)
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._kernel.run)
+                await nursery.start(self.resolver.run)
+                task_status.started()
         finally:
             self.sandboxes.let_all_go()

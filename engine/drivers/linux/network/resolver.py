@@ -1,88 +1,69 @@
-"""The embedded resolver: names of user-defined networks at 127.0.0.11:53 of each sandbox. The `Resolver` port on Linux.
+"""The `Resolver` port on Linux: the engine's side of the resolver process.
 
-Owns: the sockets inside sandboxes (created there by the link thread, served here), zones, replies, forwarding. Does not
-know: the names of a container (the caller publishes zones).
-
-A query for a known name is answered immediately. A query for A or AAAA without such an address returns NOERROR without
-records, so that clients do not query other servers. All other queries are forwarded unchanged: from the engine's
-namespace to the host's servers, from the container's to those that a user configured.
-
-Source: moby daemon/libnetwork/resolver.go.
+Owns: the sockets at 127.0.0.11 inside sandboxes, the zones, and the lifetime of the process, which gets a copy of both.
+The engine never reads a query. It keeps the sockets open, so queries wait in them while a resolver starts, and neither
+a container's start nor a change of a zone waits for the process. See docs/design/network.md.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import importlib
-import ipaddress
-import math
+import logging
 import os
 import socket
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
-import dnslib
 import trio
 
 from engine.aggregates.values.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.bulkhead import Bulkhead
-from engine.drivers.linux.network import netlink
-from engine.drivers.linux.network.connections import Place, Places, serve_connections
+from engine.drivers.linux.network import netlink, resolver_process
+from engine.drivers.linux.network import resolver_protocol as protocol
 from engine.drivers.linux.network.dns_redirect import redirect
-from engine.drivers.linux.network.forwarding import Forwarder, receive_message, send_message
-from engine.drivers.linux.network.questions import QUERY_BYTES_MAX, MalformedQuestion, Question, failure, read_question
+from engine.drivers.linux.network.resolver_process import CONNECTION_ERRORS, ResolverProcess, SandboxSockets
 from engine.drivers.linux.network.state import Kernel
-from engine.drivers.linux.network.zones import NamedZone, Zone, find, make_zone, reverse
 from engine.drivers.ports.network import NO_NAMES, NameRecord, OwnNames
 from engine.errors import PortError
 
-TTL_S = 600
+logger = logging.getLogger("ishmael.resolver")
+
+CHECK_INTERVAL_S = 10.0
+IDLE_S = 60.0
+"""A resolver without sandboxes stays this long, so that a series of short containers starts only one."""
+_RESTART_DELAY_S_MIN, _RESTART_DELAY_S_MAX = 0.05, 5.0
+_RELEASE_TIMEOUT_S = 0.05
+_MISSED_PINGS_MAX = 3
 _PORT = 53
-_REMEMBERED_BYTES_MAX = 512
-_RECORD_BYTES_MIN = 16
-"""An address with its compressed name."""
-_MESSAGE_BYTES_MAX = 65535
-_ID_BYTES = 2
-_REMEMBERED_MAX = 256
-_TCP_IDLE_S = 10
-_TCP_CONNECTIONS_MAX = 256
-"""Of all sandboxes together."""
+_UPSTREAMS_MAX = 3
+_UPSTREAM_SOCKETS = (socket.SOCK_DGRAM,) * 32 + (socket.SOCK_STREAM,) * 4
+"""For each upstream that is queried from inside a sandbox, where the resolver has no right to open sockets."""
 _TCP_BUFFER_BYTES = 16384
-"""Fixed, because the kernel would let each buffer grow to megabytes, at this process's expense."""
-_FORWARDS_MAX = 2048
-"""Concurrently forwarded UDP queries of all sandboxes together."""
-_FORWARDS_PER_SANDBOX_MAX = 1024
-"""The same as in moby."""
-_ADDRESS_TYPES = {1: "ipv4_address", 28: "ipv6_address"}
-"""A and AAAA, as numbers because dnslib is imported for the first resolver."""
+"""Fixed, because the kernel would let each buffer grow to megabytes, at the resolver's expense."""
 
 
+@dataclass(eq=False)
 class _Sandbox:
-    """One served sandbox. `networks`, `links` and `upstreams` may change while it is served."""
+    """What a new resolver must be told about a sandbox.
 
-    __slots__ = ("as_of", "forwarder", "links", "netns_fd", "networks", "remembered", "scope", "tcp", "turn", "udp")
+    Attributes:
+        netns_fd: Open once upstreams have been queried from inside.
+        pidfd: Of the container's first process, once it runs.
+    """
 
-    def __init__(
-        self,
-        udp: socket.socket,
-        tcp: socket.socket,
-        networks: Sequence[NetworkID],
-        links: OwnNames,
-    ) -> None:
-        self.udp = trio.socket.from_stdlib_socket(udp)
-        self.tcp = trio.SocketListener(trio.socket.from_stdlib_socket(tcp))
-        self.networks = tuple(networks)
-        self.links = links
-        self.netns_fd = -1
-        """The namespace, if upstreams are queried from there."""
-        self.forwarder = Forwarder(())
-        self.scope = trio.CancelScope()
-        self.turn = 0
-        self.remembered: dict[tuple[bool, bytes], bytes] = {}
-        """Replies without their first two bytes, by (over TCP, the query without its own), as of `as_of` changes."""
-        self.as_of = -1
+    sockets: SandboxSockets
+    request: protocol.Serve
+    netns_fd: int | None = None
+    pidfd: int | None = None
+
+    def close(self) -> None:
+        self.sockets.close()
+        protocol.close_all(fd for fd in (self.netns_fd, self.pidfd) if fd is not None)
 
 
 class _Ports(NamedTuple):
@@ -96,16 +77,18 @@ class _Ports(NamedTuple):
 class LinuxResolver:
     """The `Resolver` port."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, exec_root: Path) -> None:
         self._kernel = kernel
-        self._zones: dict[NetworkID, Zone] = {}
+        self._exec_root = exec_root
+        self._records: dict[tuple[NetworkID, bool], protocol.SetRecords] = {}
         self._sandboxes: dict[ContainerID, _Sandbox] = {}
-        self._changes = 0
-        """The number of changes of zones, which dates a reply."""
+        self._unclaimed: dict[ContainerID, SandboxSockets] = {}
+        """The sockets that an earlier engine has opened, until recovery claims or releases them."""
+        self._process: ResolverProcess | None = None
+        self._is_needed = trio.Event()
+        self._last_used_at = 0.0
         self._bulkhead = Bulkhead("resolver")
         self._ports = _Ports(0, 0)
-        self._connections = Places(_TCP_CONNECTIONS_MAX)
-        self._forwards = Places(_FORWARDS_MAX)
 
     async def serve(
         self,
@@ -120,239 +103,217 @@ class LinuxResolver:
         """Serve inside the namespace. A second call for the same container changes only networks, links and upstreams.
         The sockets hold the namespace until `stop_serving`. upstreams: addresses, of which the first three are used;
         without any, nothing is forwarded."""
-        served = self._sandboxes.get(container_id)
-        if served is not None:
-            served.networks = tuple(networks)
-            served.links = links
-            served.forwarder = self._forwarder(served, netns_fd, upstreams, inside=inside)
-            served.as_of = -1
-            return
         try:
-            importlib.import_module("dnslib")  # now, because a query may come when no descriptor is left
-            udp, tcp = await self._kernel.links.call(lambda: _open_sockets(self._ports), netns_fd=netns_fd)
+            request = protocol.Serve(
+                container_id=container_id,
+                netns_inode=os.fstat(netns_fd).st_ino,
+                networks={network_id: self._kernel.network_names.get(network_id, "") for network_id in networks},
+                links=links,
+                upstreams=tuple(upstreams[:_UPSTREAMS_MAX]),
+                inside=inside,
+            )
+            sandbox = self._sandboxes.get(container_id)
+            if sandbox is None:
+                sockets = self._claim(request) or await self._open(request, netns_fd)
+                sandbox = self._sandboxes[container_id] = _Sandbox(sockets, request)
+            if inside and sandbox.netns_fd is None:
+                sandbox.netns_fd = os.dup(netns_fd)
+            sandbox.request = request
+            self._is_needed.set()
+            await self._send_sandbox(sandbox)
         except OSError as error:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"
             raise PortError("serve", message, errno=error.errno or 0) from error
-        self._ports = _Ports(udp.getsockname()[1], tcp.getsockname()[1])
-        served = _Sandbox(udp, tcp, networks, links)
-        served.forwarder = self._forwarder(served, netns_fd, upstreams, inside=inside)
-        self._sandboxes[container_id] = served
-        nursery = self._kernel.nursery
-        assert nursery is not None, "the driver is running"
-        nursery.start_soon(self._run, container_id, served, name=f"resolver-{container_id[:12]}")
 
-    def _forwarder(self, served: _Sandbox, netns_fd: int, upstreams: Sequence[str], *, inside: bool) -> Forwarder:
-        if not inside:
-            return Forwarder(upstreams)
-        if served.netns_fd < 0:
-            served.netns_fd = os.dup(netns_fd)
+    def watch(self, container_id: ContainerID, pid: int) -> None:
+        sandbox = self._sandboxes.get(container_id)
+        if sandbox is None or sandbox.pidfd is not None:
+            return
+        try:
+            sandbox.pidfd = os.pidfd_open(pid)
+        except ProcessLookupError:
+            return
+        except OSError as error:
+            logger.warning("container %s will resolve names only while this engine runs: %s", container_id, error)
+        self._send_watch(sandbox)
 
-        async def open_inside(family: socket.AddressFamily, kind: socket.SocketKind) -> trio.socket.SocketType:
-            opened = await self._kernel.names.call(lambda: socket.socket(family, kind), netns_fd=served.netns_fd)
-            return trio.socket.from_stdlib_socket(opened)
+    async def stop_serving(self, container_id: ContainerID) -> bool:
+        sandbox = self._sandboxes.pop(container_id, None) or self._unclaimed.pop(container_id, None)
+        if sandbox is None:
+            return True
+        sandbox.close()
+        self._last_used_at = trio.current_time()
+        self._send((protocol.Serve, container_id), protocol.StopServing(container_id=container_id))
+        process = self._process
+        return process is None or (process.version is not None and await process.ping(_RELEASE_TIMEOUT_S))
 
-        return Forwarder(upstreams, open_inside)
+    async def release_unclaimed(self) -> None:
+        for container_id in list(self._unclaimed):
+            await self.stop_serving(container_id)
 
-    async def stop_serving(self, container_id: ContainerID) -> None:
-        """Close the sockets, which releases the namespace. Idempotent."""
-        served = self._sandboxes.pop(container_id, None)
-        if served is not None:
-            served.scope.cancel()
-            served.udp.close()
-            served.tcp.socket.close()
-
-    def publish(self, network_id: NetworkID, records: Sequence[NameRecord]) -> None:
-        """Replace the zone of a network; without records remove it."""
-        self._changes += 1
+    def publish(self, network_id: NetworkID, records: Sequence[NameRecord], *, remote: bool = False) -> None:
+        request = protocol.SetRecords(network_id=network_id, remote=remote, records=tuple(records))
+        key = (network_id, remote)
+        if self._records.get(key) == request:
+            return
         if records:
-            self._zones[network_id] = make_zone(records)
+            self._records[key] = request
         else:
-            self._zones.pop(network_id, None)
+            self._records.pop(key, None)
+        self._send(key, request)
 
-    async def _run(self, container_id: ContainerID, served: _Sandbox) -> None:
-        async def serve_udp() -> None:
-            async with trio.open_nursery() as nursery:
-                await self._serve_udp(served, nursery)
-
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep a resolver running while a sandbox needs one, until cancelled. It stays if containers still run then."""
         try:
-            with served.scope:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._bulkhead.keep_up, serve_udp, name="resolver-udp")
-                    nursery.start_soon(self._serve_tcp, served, name="resolver-tcp")
-        finally:
-            served.udp.close()
-            served.tcp.socket.close()
-            if served.netns_fd >= 0:
-                os.close(served.netns_fd)
-            if self._sandboxes.get(container_id) is served:
-                del self._sandboxes[container_id]
-
-    async def _serve_udp(self, served: _Sandbox, nursery: trio.Nursery) -> None:
-        while True:
-            try:
-                packet, client = await served.udp.recvfrom(QUERY_BYTES_MAX + 1)
-            except ConnectionError:
-                continue  # an ICMP error for a reply to a closed socket
-            reply = self._reply_without_upstream(served, packet, stream=False)
-            if reply is None and self._forwards.held_by(served) >= _FORWARDS_PER_SANDBOX_MAX:
-                reply = failure(packet, dnslib.RCODE.REFUSED)
-            if reply is None:
-                await nursery.start(self._forward_udp, served, packet, client)
-            elif reply:
-                with contextlib.suppress(OSError):
-                    await served.udp.sendto(reply, client)
-
-    async def _forward_udp(
-        self, served: _Sandbox, packet: bytes, client: tuple[str, int], task_status: trio.TaskStatus[None]
-    ) -> None:
-        with self._bulkhead.contain(), self._forwards.take(served):
+            await self._take_over()
             task_status.started()
-            reply = await served.forwarder.forward(packet, stream=False)
-            with contextlib.suppress(OSError, trio.ClosedResourceError):
-                await served.udp.sendto(reply, client)
+            await self._bulkhead.keep_up(self._keep_running)
+        finally:
+            containers_run = any(sandbox.pidfd is not None for sandbox in self._sandboxes.values())
+            if containers_run or self._unclaimed:
+                self._detach()
+            else:
+                await self._kill()
+            for sandbox in self._sandboxes.values():
+                sandbox.close()
+            for sockets in self._unclaimed.values():
+                sockets.close()
+            self._sandboxes.clear()
+            self._unclaimed.clear()
 
-    async def _serve_tcp(self, served: _Sandbox) -> None:
-        async def converse(client: trio.SocketStream, place: Place) -> None:
-            with contextlib.suppress(trio.BrokenResourceError, trio.TooSlowError, EOFError):
-                await self._converse(served, client, place)
+    async def _take_over(self) -> None:
+        self._process = resolver_process.connect(self._exec_root)
+        if self._process is not None:
+            try:
+                self._unclaimed = await self._process.receive_sandboxes()
+            except CONNECTION_ERRORS as error:
+                logger.warning("the resolver of the previous engine is replaced: %r", error)
+                await self._kill()
 
-        await serve_connections(served.tcp, converse, self._connections, lambda _: served, self._bulkhead)
-
-    async def _converse(self, served: _Sandbox, client: trio.SocketStream, place: Place) -> None:
-        """Answer the queries of one connection in order, as moby does.
-
-        The next query is read only after the reply has been sent, so a client that does not read stalls only itself.
-        """
+    async def _keep_running(self) -> None:
+        delay_s = _RESTART_DELAY_S_MIN
         while True:
-            with trio.fail_after(_TCP_IDLE_S):
-                packet = await receive_message(client)
-            place.used()
-            reply = self._reply_without_upstream(served, packet, stream=True)
-            if reply is None:
-                reply = await served.forwarder.forward(packet, stream=True)
-            if reply:
-                with trio.fail_after(_TCP_IDLE_S):
-                    await send_message(client, reply)
+            while self._process is None and not self._sandboxes:
+                self._is_needed = trio.Event()
+                await self._is_needed.wait()
+            started_at = trio.current_time()
+            try:
+                await self._supervise()
+            except* CONNECTION_ERRORS as errors:
+                log = resolver_process.log_path(self._exec_root)
+                logger.warning("the resolver has failed and is restarted (see %s): %r", log, errors.exceptions[0])
+            except* Exception as errors:
+                self._bulkhead.report(errors)
+            await self._kill()
+            has_run_long = trio.current_time() - started_at > CHECK_INTERVAL_S
+            delay_s = _RESTART_DELAY_S_MIN if has_run_long else min(2 * delay_s, _RESTART_DELAY_S_MAX)
+            await trio.sleep(delay_s)
 
-    def _reply_without_upstream(self, served: _Sandbox, packet: bytes, *, stream: bool) -> bytes | None:
-        """Return the reply, b"" for a packet that gets none, or None if the query must be forwarded."""
-        cached = served.remembered.get((stream, packet[_ID_BYTES:]))
-        if cached is not None and served.as_of == self._changes:
-            return packet[:_ID_BYTES] + cached
-        try:
-            question = read_question(packet)
-        except MalformedQuestion as malformed:
-            return failure(packet, malformed.code) if malformed.code >= 0 else b""
-        with self._bulkhead.contain():
-            return self._local_answer(served, packet, question, stream=stream)
-        return failure(packet, dnslib.RCODE.SERVFAIL)
+    async def _supervise(self) -> None:
+        """Start a resolver if there is none, and return after ending it because it is idle or of another version."""
+        process = self._process
+        if process is None:
+            process = self._process = await resolver_process.start(self._exec_root, self._kernel.options.engine_version)
+            await self._send_everything()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(process.outbox.run, name="resolver-outbox")
+            nursery.start_soon(process.receive_replies, name="resolver-replies")
+            await self._monitor(process)
+            nursery.cancel_scope.cancel()
+        if not self._sandboxes:
+            await self._kill()
+        else:
+            process.outbox.put(protocol.Retire, protocol.Retire())
+            with trio.fail_after(resolver_process.REPLY_TIMEOUT_S):
+                await process.outbox.flush()
+            self._detach()
 
-    def _local_answer(self, served: _Sandbox, packet: bytes, question: Question, *, stream: bool) -> bytes | None:
-        """Return the reply as bytes, or None if the query must be forwarded."""
-        try:
-            query = question.record
-        except dnslib.DNSError:  # not a name of a container: those are text
+    async def _monitor(self, process: ResolverProcess) -> None:
+        """Return when the process should end.
+
+        A resolver of another version stays for one interval, in which a node of a swarm restores its remote names.
+
+        Raises:
+            TimeoutError: It hangs. One missed ping is not enough, because the engine itself may have been stalled.
+        """
+        missed_pings = 0
+        while missed_pings < _MISSED_PINGS_MAX:
+            await trio.sleep(CHECK_INTERVAL_S)
+            is_outdated = process.version not in (None, self._kernel.options.engine_version)
+            if self._is_idle() or (is_outdated and not self._unclaimed):
+                return
+            missed_pings = 0 if await process.ping(CHECK_INTERVAL_S) else missed_pings + 1
+        raise TimeoutError("the process does not respond")
+
+    def _is_idle(self) -> bool:
+        return not self._sandboxes and not self._unclaimed and trio.current_time() - self._last_used_at >= IDLE_S
+
+    async def _kill(self) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            await process.kill()
+
+    def _detach(self) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            process.detach()
+
+    def _claim(self, request: protocol.Serve) -> SandboxSockets | None:
+        """Return the sockets that an earlier engine has opened in this namespace. New ones would lose queries."""
+        sockets = self._unclaimed.pop(request.container_id, None)
+        if sockets is not None and sockets.netns_inode != request.netns_inode:
+            sockets.close()
             return None
-        local = self.answer(served.networks, query, turn=served.turn, links=served.links)
-        served.turn += 1
-        if local is None:
-            return None
-        answer = _cut(local, _MESSAGE_BYTES_MAX if stream else question.udp_bytes)
-        if len(local.rr) < 2:  # with several addresses, the order changes
-            self._remember(served, (stream, packet[_ID_BYTES:]), answer[_ID_BYTES:])
-        return answer
+        return sockets
 
-    def _remember(self, served: _Sandbox, question: tuple[bool, bytes], answer: bytes) -> None:
-        """Cache a reply until a zone changes: for the same query it has the same bytes, except for the id. Parsing the
-        query and creating the reply take ten times as long as the rest."""
-        if served.as_of != self._changes or len(served.remembered) >= _REMEMBERED_MAX:
-            served.remembered.clear()
-            served.as_of = self._changes
-        if len(question[1]) <= _REMEMBERED_BYTES_MAX:
-            served.remembered[question] = answer
+    async def _open(self, request: protocol.Serve, netns_fd: int) -> SandboxSockets:
+        udp, tcp = await self._kernel.links.call(partial(_open_sockets, self._ports), netns_fd=netns_fd)
+        self._ports = _Ports(udp.getsockname()[1], tcp.getsockname()[1])
+        return SandboxSockets(request.netns_inode, udp.detach(), tcp.detach())
 
-    def answer(
-        self,
-        networks: Sequence[NetworkID],
-        query: dnslib.DNSRecord,
-        *,
-        turn: int = 0,
-        links: OwnNames = NO_NAMES,
-    ) -> dnslib.DNSRecord | None:
-        """Return the reply from the zones of these networks, or None if the query must be forwarded. turn: rotates the
-        addresses of a name that has several."""
-        question = query.q
-        zones = [
-            NamedZone(
-                network_name=self._kernel.network_names.get(each, ""),
-                zone=self._zones[each],
-                links=links.get(each, {}),
-            )
-            for each in networks
-            if each in self._zones
-        ]
-        if question.qtype == dnslib.QTYPE.PTR:
-            names = reverse(zones, _address_of(str(question.qname)))
-            return _pointer(query, next(filter(_fits, names), "")) if names else None
-        if question.qtype not in (*_ADDRESS_TYPES, dnslib.QTYPE.MX):
-            return None
-        records = find(zones, str(question.qname).removesuffix("."))
-        if not records:
-            return None
-        reply = query.reply(aa=0)
-        if question.qtype in _ADDRESS_TYPES:
-            addresses = [getattr(record, _ADDRESS_TYPES[question.qtype]) for record in records]
-            addresses = [address for address in addresses if address]
-            for index in range(len(addresses)):
-                address = addresses[(index + turn) % len(addresses)]
-                data = dnslib.A(address) if question.qtype == dnslib.QTYPE.A else dnslib.AAAA(address)
-                reply.add_answer(dnslib.RR(question.qname, question.qtype, ttl=TTL_S, rdata=data))
-        return reply
+    async def _send_everything(self) -> None:
+        """The zones come first, so that no query for a container's name is forwarded."""
+        for key, request in self._records.items():
+            self._send(key, request)
+        for container_id in list(self._sandboxes):
+            if sandbox := self._sandboxes.get(container_id):
+                await self._send_sandbox(sandbox)
+
+    async def _send_sandbox(self, sandbox: _Sandbox) -> None:
+        request = sandbox.request
+        if self._process is None:
+            return
+        with contextlib.ExitStack() as stack:
+            upstream_fds: list[int] = []
+            if request.inside and sandbox.netns_fd is not None:
+                netns_fd = os.dup(sandbox.netns_fd)  # The sandbox may be closed while the job waits for its thread.
+                stack.callback(os.close, netns_fd)
+                open_all = partial(_open_upstream_sockets, request.upstreams, stack)
+                upstream_fds = await self._kernel.names.call(open_all, netns_fd=netns_fd)
+            if self._sandboxes.get(request.container_id) is sandbox and sandbox.request is request:
+                fds = (sandbox.sockets.udp_fd, sandbox.sockets.tcp_fd, *upstream_fds)
+                self._send((protocol.Serve, request.container_id), request, fds)
+                self._send_watch(sandbox)
+
+    def _send_watch(self, sandbox: _Sandbox) -> None:
+        container_id = sandbox.request.container_id
+        if sandbox.pidfd is not None:
+            self._send((protocol.Watch, container_id), protocol.Watch(container_id=container_id), (sandbox.pidfd,))
+
+    def _send(self, key: tuple[object, object], request: protocol.Request, fds: Sequence[int] = ()) -> None:
+        """Without a process nothing is sent, because the next one is told everything."""
+        if self._process is not None:
+            self._process.outbox.put(key, request, fds)
 
 
-def _pointer(query: dnslib.DNSRecord, name: str) -> dnslib.DNSRecord:
-    """name: "" if the address is known but its names do not fit into a reply, which is then empty."""
-    reply = query.reply(aa=0)
-    if name:
-        reply.add_answer(dnslib.RR(query.q.qname, dnslib.QTYPE.PTR, ttl=TTL_S, rdata=dnslib.PTR(name)))
-    return reply
-
-
-def _fits(name: str) -> bool:
-    """Whether the name is valid in DNS: names of containers and networks may have labels of more than 63 bytes."""
-    try:
-        dnslib.DNSBuffer().encode_name(name)
-    except (dnslib.DNSLabelError, UnicodeError):
-        return False
-    return True
-
-
-def _address_of(pointer: str) -> str:
-    """Return the address of a PTR query, or ""."""
-    name = pointer.lower().removesuffix(".")
-    with contextlib.suppress(ValueError):
-        if name.endswith(".in-addr.arpa"):
-            labels = name.removesuffix(".in-addr.arpa").split(".")
-            return str(ipaddress.IPv4Address(".".join(reversed(labels))))
-        if name.endswith(".ip6.arpa"):
-            digits = "".join(reversed(name.removesuffix(".ip6.arpa").split(".")))
-            return str(ipaddress.IPv6Address(int(digits, 16))) if len(digits) == 32 else ""
-    return ""
-
-
-def _cut(reply: dnslib.DNSRecord, limit: int) -> bytes:
-    """Return the reply as bytes, truncated to the client's limit with TC set."""
-    whole = len(reply.rr)
-    del reply.rr[limit // _RECORD_BYTES_MIN :]  # creating thousands of records only to truncate them would take seconds
-    packed: bytes = reply.pack()
-    if len(packed) <= limit and len(reply.rr) == whole:
-        return packed
-    reply.header.tc = 1
-    if len(packed) > limit:
-        # All records of a reply have the same size. Packing it again for each one that is removed would take seconds.
-        record_bytes = (len(packed) - len(reply.reply().pack())) // len(reply.rr)
-        del reply.rr[-math.ceil((len(packed) - limit) / record_bytes) :]
-    return bytes(reply.pack())
+def _open_upstream_sockets(upstreams: Sequence[str], stack: contextlib.ExitStack) -> list[int]:
+    """Open the sockets for `Serve` in the calling thread's namespace. `stack` closes them."""
+    # On a kernel without IPv6, such an upstream gets sockets with which every query fails at once.
+    has_ipv6 = os.path.exists("/proc/sys/net/ipv6")
+    families = [socket.AF_INET6 if ":" in upstream and has_ipv6 else socket.AF_INET for upstream in upstreams]
+    return [
+        stack.enter_context(socket.socket(family, kind)).fileno() for family in families for kind in _UPSTREAM_SOCKETS
+    ]
 
 
 def _open_sockets(ports: _Ports) -> tuple[socket.socket, socket.socket]:

@@ -64,6 +64,8 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
     id_map: IdMap | None = None
     prepared: bool = True
     engine_id: str = ""
+    engine_version: str = ""
+    """A resolver process that another version has started is replaced."""
 
     @property
     def filters_ipv6(self) -> bool:

@@ -1,0 +1,156 @@
+"""The engine's handle of a resolver process: one that it starts, or one that an earlier engine has left running."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import trio
+
+from engine.aggregates.values.ids import ContainerID
+from engine.drivers.linux.network import resolver_protocol as protocol
+
+REPLY_TIMEOUT_S = 30.0
+"""A resolver that needs longer is considered hung."""
+CONNECTION_ERRORS = (OSError, EOFError, msgspec.DecodeError, trio.TooSlowError)
+_MAIN = "engine.drivers.linux.network.resolver_main"
+_CREDENTIALS = struct.Struct("3i")
+
+
+class SandboxSockets(msgspec.Struct, frozen=True):
+    """The sockets on which a sandbox's queries arrive. They keep its network namespace alive."""
+
+    netns_inode: int
+    udp_fd: int
+    tcp_fd: int
+
+    def close(self) -> None:
+        protocol.close_all((self.udp_fd, self.tcp_fd))
+
+
+class ResolverProcess:
+    """A running resolver and the connection to it."""
+
+    def __init__(self, channel: socket.socket, pid: int, child: subprocess.Popen[bytes] | None = None) -> None:
+        self._channel = channel
+        self._pidfd = os.pidfd_open(pid)
+        self._child = child
+        self.outbox = protocol.Outbox(channel)
+        self.version: str | None = None
+        """Of the engine that has started it; None until it is ready."""
+        self._last_ping = 0
+        self._last_reply = 0
+        self._replied = trio.Event()
+
+    async def receive_sandboxes(self) -> dict[ContainerID, SandboxSockets]:
+        """Return the sockets that the resolver serves. It sends them once, at the start of the connection."""
+        sandboxes: dict[ContainerID, SandboxSockets] = {}
+        with contextlib.ExitStack() as on_error, trio.fail_after(REPLY_TIMEOUT_S):
+            while True:
+                report, fds = await protocol.receive_report(self._channel)
+                on_error.callback(protocol.close_all, fds)
+                if isinstance(report, protocol.Ready) and not fds:
+                    self.version = report.version
+                    on_error.pop_all()
+                    return sandboxes
+                if isinstance(report, protocol.Ready) or len(fds) != 2 or report.container_id in sandboxes:
+                    raise msgspec.ValidationError("invalid list of sandboxes")
+                sandboxes[report.container_id] = SandboxSockets(report.netns_inode, *fds)
+
+    async def receive_replies(self) -> None:
+        """Read the replies to `ping` until cancelled. Raises one of CONNECTION_ERRORS when the process ends."""
+        while True:
+            report, fds = await protocol.receive_report(self._channel)
+            protocol.close_all(fds)
+            if isinstance(report, protocol.Ready):
+                self.version, self._last_reply = report.version, report.sequence
+                self._replied.set()
+                self._replied = trio.Event()
+
+    async def ping(self, timeout_s: float) -> bool:
+        """Return whether the resolver confirms in time that it has applied all earlier requests."""
+        self._last_ping += 1
+        sequence = self._last_ping
+        self.outbox.put(protocol.Ping, protocol.Ping(sequence=sequence))
+        with trio.move_on_after(timeout_s):
+            while self._last_reply < sequence:
+                await self._replied.wait()
+        return self._last_reply >= sequence
+
+    async def kill(self) -> None:
+        """End the process and close the handle, even in a cancelled task."""
+        with contextlib.suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + REPLY_TIMEOUT_S):
+            await trio.lowlevel.wait_readable(self._pidfd)
+        if self._child is not None:
+            self._child.poll()
+        self.detach()
+
+    def detach(self) -> None:
+        """Close the handle, and leave the process running."""
+        self.outbox.close()
+        self._channel.close()
+        os.close(self._pidfd)
+
+
+def connect(exec_root: Path) -> ResolverProcess | None:
+    """Connect to the resolver of an earlier engine. Return None if there is none."""
+    channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    try:
+        channel.connect(str(_socket_path(exec_root)))
+        pid, _, _ = _CREDENTIALS.unpack(channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+        return ResolverProcess(channel, pid)
+    except OSError:
+        channel.close()
+        return None
+
+
+async def start(exec_root: Path, version: str) -> ResolverProcess:
+    """Start a resolver. Requests can be sent at once; they wait in the socket until it is ready.
+
+    Raises:
+        OSError: The process could not be started.
+    """
+    path = _socket_path(exec_root)
+    path.unlink(missing_ok=True)
+    channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    try:
+        with child_channel, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            os.fchmod(listener.fileno(), 0o600)  # `bind` creates the file with this mode.
+            listener.bind(str(path))
+            child = _spawn(exec_root, (listener.fileno(), child_channel.fileno()), version)
+        return ResolverProcess(channel, child.pid, child)
+    except BaseException:
+        channel.close()
+        raise
+
+
+def log_path(exec_root: Path) -> Path:
+    return exec_root / "resolver.log"
+
+
+def _socket_path(exec_root: Path) -> Path:
+    return exec_root / "resolver.sock"
+
+
+def _spawn(exec_root: Path, fds: tuple[int, int], version: str) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-I", "-m", _MAIN, *map(str, fds), version, str(_socket_path(exec_root))]
+    with log_path(exec_root).open("ab") as log:
+        return subprocess.Popen(
+            command,
+            pass_fds=fds,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env={},
+            cwd="/",
+            start_new_session=True,
+        )
