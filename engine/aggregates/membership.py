@@ -88,6 +88,12 @@ class ReportQuorum(MembershipCommand, frozen=True, kw_only=True):
     lost_at: int
 
 
+class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
+    """This manager has found that its copy of the cluster's log went back in time, or has caught up since."""
+
+    recovering: bool
+
+
 class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
     at: int
 
@@ -151,6 +157,13 @@ class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
     regained: bool = False
 
 
+class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
+    """While `recovering`, this manager lacks entries that it had acknowledged, and does not vote."""
+
+    NAME: ClassVar[str] = "membership.recovery_changed"
+    recovering: bool
+
+
 class MembershipLeft(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "membership.left"
     at: int
@@ -175,6 +188,7 @@ MembershipEvent = (
     | MembershipForked
     | MembershipLogForked
     | MembershipQuorumChanged
+    | MembershipRecoveryChanged
     | MembershipLeft
     | ClusterChanged
 )
@@ -192,6 +206,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.JOINED, MembershipForked): (MembershipStatus.JOINED, "user"),
     (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipQuorumChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipRecoveryChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
 }
@@ -209,6 +224,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     history: str = ""
     told: int = 0
     quorum_lost_at: int = 0
+    recovering: bool = False
     must_fork: bool = False
     fork: ForkPoint = ForkPoint()
 
@@ -236,13 +252,16 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
         case MembershipLogForked():
             return replace(state, must_fork=False, fork=event.point)
         case MembershipRoleChanged():
-            return replace(state, peer=event.peer, history=event.history or state.history, told=0, quorum_lost_at=0)
+            state = replace(state, told=0, quorum_lost_at=0, recovering=False)
+            return replace(state, peer=event.peer, history=event.history or state.history)
         case MembershipManagersChanged():
             return replace(state, managers=event.managers)
         case ClusterChanged():
             return replace(state, told=event.position)
         case MembershipQuorumChanged():
             return replace(state, quorum_lost_at=0 if event.regained else event.lost_at)
+        case MembershipRecoveryChanged():
+            return replace(state, recovering=event.recovering)
         case MembershipLeft():
             return MembershipState()
         case _:
@@ -256,6 +275,7 @@ MembershipCommands = (
     | ForkCluster
     | ReportLogForked
     | ReportQuorum
+    | ReportRecovery
     | LeaveCluster
     | ReportClusterChange
 )
@@ -283,6 +303,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
         case ReportQuorum(lost_at=lost_at):
             quorum = MembershipQuorumChanged(lost_at=lost_at or state.quorum_lost_at, regained=not lost_at)
             return (quorum,) if bool(lost_at) != bool(state.quorum_lost_at) else ()
+        case ReportRecovery(recovering=recovering):
+            return (MembershipRecoveryChanged(recovering=recovering),) if recovering != state.recovering else ()
         case LeaveCluster():
             return (MembershipLeft(at=command.at),)
         case ReportClusterChange():

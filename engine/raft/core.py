@@ -20,6 +20,10 @@ Members change one at a time (confchange.py). Proposals are never forwarded: a f
 
 Unlike in etcd, a member that is no longer a voter may campaign, and lead for one election timeout, if it may have the
 only log with its own removal (`_needed_without_vote`). The others would otherwise wait for its vote without end.
+
+Raft assumes that a disk never goes back in time, but the disk of a restored virtual machine does. A follower notices
+that when a heartbeat names an entry that it has acknowledged and no longer has. The leader then searches its log anew,
+and the follower takes no part in elections until it has all committed entries again (`recovering`).
 """
 
 from __future__ import annotations
@@ -87,6 +91,9 @@ class Raft:
         self._needed_without_vote = False
         """Whether this member is no voter, but others may not know that, and may need its log for an election. It ends
         when a leader is heard."""
+        self.recovering = False
+        """Whether this member has lost entries that it had acknowledged, and has not caught up since. The node sets it
+        again after a restart."""
         self._restored: Snapshot | None = None
         self._messages: list[AnyMessage] = []
         self._messages_after: list[AnyMessage] = []
@@ -289,6 +296,7 @@ class Raft:
     def _become_leader(self) -> None:
         self._reset(self.term)
         self.role, self.leader = Role.LEADER, self.id
+        self.recovering = False
         own = self.progress.get(self.id)
         if own is not None:
             own.replicate()
@@ -304,7 +312,15 @@ class Raft:
         return own is not None and not own.learner
 
     @property
+    def _abstains(self) -> bool:
+        """Whether this member's vote could elect a leader that lacks a committed entry. Of two voters, each has all of
+        them, and neither could be elected without the other."""
+        return self.recovering and len(self.configuration.voters) not in (1, 2)
+
+    @property
     def _may_campaign(self) -> bool:
+        if self._abstains:
+            return False
         # A member that was removed while it was the leader may have the only log with its removal. With pre-votes it
         # does not disturb another leader.
         return (self._is_voter or (self._needed_without_vote and self.options.pre_vote)) and self._restored is None
@@ -401,7 +417,7 @@ class Raft:
         free = self.vote == request.sender or (not self.vote and not self.leader)
         ahead = request.pre and request.term > self.term
         complete = self.log.is_up_to_date(request.last_index, request.last_term)
-        granted = (free or ahead) and complete
+        granted = (free or ahead) and complete and not self._abstains
         if not complete and not self._is_voter and request.sender in self.configuration.voters:
             self._needed_without_vote = True  # also after a restart: the candidate cannot win without this member
         if granted and not request.pre:
@@ -437,11 +453,27 @@ class Raft:
             case Append():
                 self._on_append(message)
             case Heartbeat():
-                self.log.committed = max(self.log.committed, min(message.commit, self.log.last))
-                self._send(HeartbeatReply(sender=self.id, to=message.sender, term=self.term, round=message.round))
+                self._on_heartbeat(message)
             case InstallSnapshot():
                 index = self.log.last if self._restore(message.snapshot) else self.log.committed
                 self._send_after(AppendReply(sender=self.id, to=message.sender, term=self.term, index=index))
+
+    def _on_heartbeat(self, message: Heartbeat) -> None:
+        log, index = self.log, message.commit
+        has_entry = index <= log.committed or (index <= log.last and message.commit_term in (0, log.term(index)))
+        if has_entry:
+            log.committed = max(log.committed, index)
+        else:
+            self.recovering = True
+        reply = HeartbeatReply(
+            sender=self.id,
+            to=message.sender,
+            term=self.term,
+            round=message.round,
+            lost_entries=not has_entry,
+            recovering=self.recovering,
+        )
+        self._send(reply)
 
     def _on_append(self, message: Append) -> None:
         log, index = self.log, message.previous_index
@@ -463,6 +495,10 @@ class Raft:
             last = index + len(message.entries)
             log.committed = max(log.committed, min(message.commit, last))
             reply = AppendReply(sender=self.id, to=message.sender, term=self.term, index=last)
+            # A commit index in the leader's own term covers the entries of all earlier leaders.
+            if self.recovering and message.commit <= last and log.term(message.commit) == message.term:
+                self.recovering = False
+                self.vote = self.vote or message.sender  # It may have forgotten its vote in this term.
         self._send_after(reply)
 
     def _restore(self, snapshot: Snapshot) -> bool:
@@ -520,7 +556,9 @@ class Raft:
     def _on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         progress = self.progress[reply.sender]
         progress.active, progress.waiting = True, False
-        if progress.match < self.log.last or progress.sending is Sending.PROBE:
+        if reply.lost_entries and progress.match:
+            progress.start_over(self.log.last + 1)
+        if progress.match < self.log.last or progress.sending is Sending.PROBE or reply.recovering:
             self.members.send_append(reply.sender)
         if reply.round > progress.read_round:
             progress.read_round = reply.round

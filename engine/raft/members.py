@@ -125,7 +125,10 @@ class Members:
         for peer, progress in self.progress.items():
             if peer != self._me:
                 # At most the commit index up to which the follower's log is known to be equal.
-                progress.sent_commit = min(progress.match, self._log.committed)
+                commit = progress.sent_commit = min(progress.match, self._log.committed)
+                commit_term = self._log.term(commit) or 0
                 self._send(
-                    Heartbeat(sender=self._me, to=peer, term=self._term, commit=progress.sent_commit, round=round)
+                    Heartbeat(
+                        sender=self._me, to=peer, term=self._term, commit=commit, round=round, commit_term=commit_term
+                    )
                 )

@@ -113,14 +113,21 @@ class AppendReply(Message, frozen=True, array_like=True, tag=True, kw_only=True)
 
 
 class Heartbeat(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """round: the number of the reads that wait until a majority confirms the leader."""
+    """round: the number of the reads that wait until a majority confirms the leader. commit: never beyond
+    what the receiver has acknowledged. commit_term: of that entry; 0 if it was compacted."""
 
     commit: int
     round: int = 0
+    commit_term: int = 0
 
 
 class HeartbeatReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):
+    """lost_entries: the sender does not have the heartbeat's entry, although it has acknowledged it. recovering: see
+    `Raft.recovering`."""
+
     round: int = 0
+    lost_entries: bool = False
+    recovering: bool = False
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, tag=True, kw_only=True):

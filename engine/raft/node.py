@@ -160,6 +160,20 @@ class Node:
         """Whether this member is the leader and has applied all entries of earlier leaders."""
         return bool(self._deciding_term) and self._raft.leads and self._raft.term == self._deciding_term
 
+    @property
+    def recovering(self) -> bool:
+        """Whether this member has lost acknowledged entries, and takes no part in elections until it has them again."""
+        return self._raft.recovering
+
+    def expect(self, position: int, *, was_recovering: bool) -> None:
+        """Tell this member, before it receives a message, what is known of its log from elsewhere.
+
+        Args:
+            position: An event that it has applied before. If the log ends earlier, it was replaced by an older copy.
+            was_recovering: Whether it had not finished a recovery when it stopped.
+        """
+        self._raft.recovering = was_recovering or self._recorder.tail.position < position
+
     def caught_up(self, peer: PeerID, entries: int = 1) -> bool:
         """On the leader: whether a member lacks at most this many entries, so that a learner may become a voter."""
         progress = self._raft.progress.get(peer)
@@ -467,7 +481,7 @@ class Node:
                 error = NotLeading("append to the cluster's log", "another manager leads now", retriable=True)
                 self._state.abandon_queue(error)
             self._deciding_term = term
-        status = (raft.leader, raft.term, term, raft.configuration)
+        status = (raft.leader, raft.term, term, raft.configuration, raft.recovering)
         if status != self._status:
             if raft.leader or self._status[1:2] != (raft.term,):
                 self._campaign_in = 0  # another member was faster

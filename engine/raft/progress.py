@@ -66,6 +66,11 @@ class Progress:
         self._begin(Sending.PROBE, max(self.match, known) + 1)
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
+    def start_over(self, next: int) -> None:
+        """The follower has lost entries that it had acknowledged, so nothing is known of its log."""
+        self.match = self.sent_commit = 0
+        self._begin(Sending.PROBE, next)
+
     def replicate(self) -> None:
         self._begin(Sending.REPLICATE, self.match + 1)
 

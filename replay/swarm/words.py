@@ -58,6 +58,9 @@ def of_swarm(event: Event) -> str:
             return f"became a {'manager' if event.peer else 'worker'}"
         case membership.MembershipQuorumChanged():
             return "has a leader again" if event.regained else "reaches no majority of managers, and has no leader"
+        case membership.MembershipRecoveryChanged():
+            lost = "found that its copy of the swarm's log had gone back in time, and stopped voting"
+            return lost if event.recovering else "has the whole log of the swarm again"
         case membership.MembershipJoined():
             return f"joined a swarm as a {'manager' if event.peer else 'worker'}, node {event.node_id}"
         case task_file.FileCreated():

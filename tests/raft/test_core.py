@@ -152,3 +152,32 @@ def test_what_is_proposed_during_a_write_counts_once_it_is_written_itself() -> N
     assert raft.log.committed == 2  # the empty entry of the term, and the first
     turn(raft)
     assert raft.log.committed == 3
+
+
+def test_a_follower_that_has_lost_acknowledged_entries_does_not_vote_until_it_has_them_again() -> None:
+    three = Configuration((ONE, TWO, THREE))
+    first, restored = member(ONE, three, pre_vote=False), member(TWO, three, pre_vote=False, check_quorum=False)
+    first.campaign()
+    turn(first)
+    first.step(VoteReply(sender=TWO, to=ONE, term=1, granted=True))
+    first.propose(b"committed by the first two")
+    turn(first)
+    first.step(AppendReply(sender=TWO, to=ONE, term=1, index=2))
+    turn(first)
+
+    def deliver(sender: Raft, receiver: Raft) -> None:
+        for message in turn(sender):
+            if message.to == receiver.id:
+                receiver.step(message)
+
+    first.members.send_heartbeats(0)
+    deliver(first, restored)
+    deliver(restored, first)
+    assert (restored.recovering, restored.log.committed) == (True, 0)
+    restored.campaign()
+    restored.step(VoteRequest(sender=THREE, to=TWO, term=2, last_index=0, last_term=0, pre=True))
+    assert turn(restored) == [VoteReply(sender=TWO, to=THREE, term=1, granted=False, pre=True)]
+    for _ in range(2):
+        deliver(first, restored)
+        deliver(restored, first)
+    assert (restored.recovering, restored.log.committed) == (False, 2)

@@ -20,7 +20,7 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Decider, Reason, Rejected
-from engine.aggregates.membership import SELF, MembershipState, ReportQuorum
+from engine.aggregates.membership import SELF, MembershipState, ReportQuorum, ReportRecovery
 from engine.aggregates.node import STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
@@ -62,6 +62,10 @@ LEADERLESS_S = 2.0
 NO_QUORUM_S = 5.0
 MANAGERS_MAX = 256
 GOODBYE_S = 0.5
+RECOVERING = (
+    "this manager's copy of the swarm's log is older than what it has acknowledged. It does not vote until a leader has"
+    " brought it up to date. If no other manager has a newer copy, run `docker swarm init --force-new-cluster`"
+)
 
 logger = logging.getLogger("ishmael.swarm")
 
@@ -126,12 +130,15 @@ class Manager:
         async with contextlib.aclosing(listener), trio.open_nursery() as network:
             await network.start(self.connections.run)
             async with self.log.running(), trio.open_nursery() as serving:
+                own = self._context.application.state(MEMBERSHIP, SELF)
+                self.log.node.expect(own.told, was_recovering=own.recovering)
                 serving.start_soon(server.run, listener)
                 news = ClusterNews(self._context, self.log, self._news_begin)
                 async with trio.open_nursery() as nursery:
                     run_forever(nursery, "cluster news", news.run)
                     run_forever(nursery, "node identity", self._keep_identity)
                     run_forever(nursery, "quorum", self._record_quorum)
+                    run_forever(nursery, "recovery", self._record_recovery)
                     run_forever(nursery, "leader", self.duties.run)
                     run_forever(nursery, "session with the leader", self.agent.run)
                     self.services.start(nursery)
@@ -160,6 +167,16 @@ class Manager:
             await self._context.report_with_retry("cluster", "quorum", ReportQuorum(lost_at=since if lost else 0))
             while (self.log.leader is None) == lost:
                 await self.log.node.changed.wait()
+
+    async def _record_recovery(self) -> None:
+        """Record in this node's own log when the cluster's has lost entries, so that a restart does not forget it."""
+        recorded = self._context.application.state(MEMBERSHIP, SELF).recovering
+        while True:
+            while self.log.node.recovering == recorded:
+                await self.log.node.changed.wait()
+            recorded = not recorded
+            logger.warning(RECOVERING if recorded else "this manager's log is complete again")
+            await self._context.report_with_retry("cluster", "recovery", ReportRecovery(recovering=recorded))
 
     def _compaction(self) -> Compaction:
         spec = self.views.cluster.spec if self.views.cluster is not None else ClusterSpec()
@@ -251,6 +268,8 @@ class Manager:
             return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
         if self.agent.removed:
             return REMOVED.format(self.node_id)
+        if self.log.node.recovering and not self.agent.ousted:
+            return RECOVERING
         if self.log.leader is None:
             return OLD_HISTORY if self.agent.ousted else NO_LEADER
         forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked

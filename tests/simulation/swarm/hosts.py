@@ -10,6 +10,7 @@ import contextlib
 import functools
 import math
 import shutil
+import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
@@ -104,6 +105,23 @@ class Host(Lives):
         """Kill the engine, and do not start it before `heal`."""
         self.down_s = math.inf
         self.die()
+
+    async def stay_off(self) -> None:
+        """Cut the power, and return when the engine has ended. It starts again at `heal`."""
+        self.down_s = math.inf
+        self.cut_power()
+        await trio.sleep(0.1)
+
+    def snapshot(self, folder: str = "") -> Callable[[], None]:
+        """Copy the data root, or a folder of it. Return a function that puts the copy back while the host is off."""
+        original, copy = self.disk / folder, Path(tempfile.mkdtemp(dir=self.disk.parent))
+        shutil.copytree(original, copy, ignore=shutil.ignore_patterns("*-shm"), dirs_exist_ok=True)
+
+        def restore() -> None:
+            shutil.rmtree(self.disk / folder)
+            shutil.copytree(copy, self.disk / folder)
+
+        return restore
 
     def cut_power(self) -> None:
         """Files that were not synced are lost, and no connection is closed."""
