@@ -21,6 +21,9 @@ STOPPED = "the node has stopped"
 LEFT = "the node has left the swarm"
 SILENT = "heartbeat failure"
 """Reasons why a node is down."""
+NO_ASSIGNMENTS = "it reaches no manager that can tell it its tasks"
+PROBLEMS = frozenset({NO_ASSIGNMENTS})
+"""Further reasons, which a node reports itself: it sends heartbeats, but cannot work."""
 
 
 class NodeCommand(Command, frozen=True, kw_only=True):
@@ -68,6 +71,13 @@ class ReportManager(NodeCommand, frozen=True, kw_only=True):
     at: int
     peer: int
     address: str = ""
+
+
+class ReportReplication(NodeCommand, frozen=True, kw_only=True):
+    """unreachable: why the leader's entries do not arrive at this manager; "" if they do."""
+
+    at: int
+    unreachable: str
 
 
 class NumberNode(NodeCommand, frozen=True, kw_only=True):
@@ -118,6 +128,14 @@ class NodeManagerChanged(Event, frozen=True, kw_only=True):
     address: str = ""
 
 
+class NodeReplicationChanged(Event, frozen=True, kw_only=True):
+    """unreachable: why the leader's entries do not arrive at this manager; "" if they do again."""
+
+    NAME: ClassVar[str] = "node.replication_changed"
+    at: int
+    unreachable: str = ""
+
+
 class NodeNumbered(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "node.numbered"
     at: int
@@ -129,7 +147,16 @@ class NodeRemoved(Event, frozen=True, kw_only=True):
     at: int
 
 
-NodeEvent = NodeAdmitted | NodeUpdated | NodeReady | NodeWentDown | NodeManagerChanged | NodeNumbered | NodeRemoved
+NodeEvent = (
+    NodeAdmitted
+    | NodeUpdated
+    | NodeReady
+    | NodeWentDown
+    | NodeManagerChanged
+    | NodeReplicationChanged
+    | NodeNumbered
+    | NodeRemoved
+)
 
 
 class NodeStatus(enum.Enum):
@@ -149,6 +176,7 @@ TRANSITIONS: dict[tuple[NodeStatus, type[Event]], tuple[NodeStatus, str]] = {
     (NodeStatus.DOWN, NodeReady): (NodeStatus.READY, "node"),
     (NodeStatus.UNKNOWN, NodeWentDown): (NodeStatus.DOWN, "leader"),
     (NodeStatus.READY, NodeWentDown): (NodeStatus.DOWN, "leader"),
+    (NodeStatus.DOWN, NodeWentDown): (NodeStatus.DOWN, "leader"),
     (NodeStatus.UNKNOWN, NodeRemoved): (NodeStatus.REMOVED, "user"),
     (NodeStatus.READY, NodeRemoved): (NodeStatus.REMOVED, "user"),
     (NodeStatus.DOWN, NodeRemoved): (NodeStatus.REMOVED, "user"),
@@ -157,6 +185,7 @@ LIVING = frozenset({NodeStatus.UNKNOWN, NodeStatus.READY, NodeStatus.DOWN})
 UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {
     NodeUpdated: LIVING,
     NodeManagerChanged: LIVING,
+    NodeReplicationChanged: LIVING,
     NodeNumbered: LIVING,
 }
 
@@ -180,6 +209,13 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     down_at: int = 0
     number: int = 0
     """In the routing mesh; 0 until the cluster has a service."""
+    unreachable: str = ""
+    """Why the leader's entries do not arrive at this manager; "" if they do."""
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the node is down and sends no heartbeats."""
+        return self.status is NodeStatus.DOWN and self.message not in PROBLEMS
 
     @property
     def name(self) -> str:
@@ -207,14 +243,26 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
             return replace(now, number=event.number)
         case NodeManagerChanged():
             former = state.former_peers if state.peer in (0, event.peer) else (*state.former_peers, state.peer)
+            now = replace(now, unreachable=state.unreachable if event.peer == state.peer else "")
             return replace(now, peer=event.peer, former_peers=former, manager_address=event.address)
+        case NodeReplicationChanged():
+            return replace(now, unreachable=event.unreachable)
         case NodeRemoved():
             return now
         case _:
             assert_never(event)
 
 
-NodeCommands = AdmitNode | UpdateNode | ReportNodeReady | ReportNodeDown | ReportManager | NumberNode | RemoveNode
+NodeCommands = (
+    AdmitNode
+    | UpdateNode
+    | ReportNodeReady
+    | ReportNodeDown
+    | ReportManager
+    | ReportReplication
+    | NumberNode
+    | RemoveNode
+)
 
 
 def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
@@ -233,13 +281,17 @@ def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
                 return ()
             return (NodeReady(at=command.at, description=command.description, address=command.address),)
         case ReportNodeDown():
-            if state.status is NodeStatus.DOWN:
+            if command.message == state.message or (state.is_silent and command.message not in PROBLEMS):
                 return ()
             return (NodeWentDown(at=command.at, message=command.message),)
         case ReportManager():
             if (state.peer, state.manager_address) == (command.peer, command.address):
                 return ()
             return (NodeManagerChanged(at=command.at, peer=command.peer, address=command.address),)
+        case ReportReplication():
+            if not state.peer or state.unreachable == command.unreachable:
+                return ()
+            return (NodeReplicationChanged(at=command.at, unreachable=command.unreachable),)
         case NumberNode():
             return () if state.number else (NodeNumbered(at=command.at, number=command.number),)
         case RemoveNode():

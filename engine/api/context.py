@@ -289,6 +289,11 @@ class SwarmManager(Protocol):
     def is_reachable(self, node: NodeState) -> bool: ...
 
     @property
+    def exclusion(self) -> str:
+        """Why the swarm is known to go on without this manager; "" if it is not."""
+        ...
+
+    @property
     def settings(self) -> SwarmSettings: ...
 
 

@@ -168,6 +168,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """With leaving: it has left the cluster, so its tasks need not wait for its return."""
     managers: tuple[str, ...] = ()
     """The addresses that the node has on its disk."""
+    problem: str = ""
+    """Why the node cannot work: one of `engine.aggregates.node.PROBLEMS`, or ""."""
 
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -184,6 +186,8 @@ class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The numbers of former managers."""
     manager_ids: dict[str, str] = {}
     """Their node ids, by the addresses in `managers`."""
+    unreachable: str = ""
+    """Why the leader's entries do not arrive at this manager; "" if they do."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -12,9 +12,10 @@ without it. It tries again until there is space.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 import trio
@@ -33,6 +34,7 @@ from engine.raft.messages import (
     Change,
     Configuration,
     Entry,
+    HeartbeatReply,
     InstallSnapshot,
     PeerID,
     Snapshot,
@@ -85,6 +87,20 @@ class State(Protocol):
         ...
 
 
+class Follower(NamedTuple):
+    """What a leader knows of another member.
+
+    Attributes:
+        match: The last entry that it has acknowledged.
+        is_current: Whether it has every committed entry.
+        answers: Whether it has answered a heartbeat within the last election timeout.
+    """
+
+    match: int
+    is_current: bool
+    answers: bool
+
+
 class _Proposal(msgspec.Struct, frozen=True):
     """An entry of this member that is not applied yet."""
 
@@ -119,6 +135,7 @@ class Node:
         self._options = options
         self._written_commit = self._hard_state.commit
         self._quiet_ticks = 0
+        self._answered_at: dict[PeerID, float] = {}
         self._wake = trio.Event()
         self._proposals: dict[int, _Proposal] = {}
         self._deciding_term = 0
@@ -173,6 +190,13 @@ class Node:
             was_recovering: Whether it had not finished a recovery when it stopped.
         """
         self._raft.recovering = was_recovering or self._recorder.tail.position < position
+
+    def follower(self, peer: PeerID) -> Follower:
+        """On the leader: return the state of replication to a member."""
+        progress = self._raft.progress.get(peer)
+        match = progress.match if progress is not None else 0
+        silent_s = trio.current_time() - self._answered_at.get(peer, -math.inf)
+        return Follower(match, match >= self._raft.log.committed, silent_s <= self._options.election_ticks * TICK_S)
 
     def caught_up(self, peer: PeerID, entries: int = 1) -> bool:
         """On the leader: whether a member lacks at most this many entries, so that a learner may become a voter."""
@@ -290,6 +314,8 @@ class Node:
 
     def receive(self, message: AnyMessage) -> None:
         """Process a message of a member. The core gets a snapshot only when its segments are here."""
+        if isinstance(message, HeartbeatReply):
+            self._answered_at[message.sender] = trio.current_time()
         if isinstance(message, InstallSnapshot):
             if self._offer is None or message.term >= self._offer.term:
                 self._offer = message

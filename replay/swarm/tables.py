@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from engine.aggregates.node import NodeState, NodeStatus
+from engine.aggregates.node import NodeState
 from engine.aggregates.service import ServiceState
 from engine.aggregates.task import TaskState
 from engine.aggregates.values.ids import short
@@ -36,7 +36,7 @@ def _nodes(world: World, _now_ns: int) -> Table:
 def _managing(state: NodeState, leader: str) -> str:
     if not state.peer:
         return ""
-    if state.status is not NodeStatus.READY:
+    if state.is_silent or state.unreachable:
         return "Unreachable"
     return "Leader" if state.id == leader else "Reachable"
 

@@ -28,6 +28,7 @@ from replay.to_plain import SECOND_NS
 from replay.why import Story
 
 LATELY_MAX = 6
+_FAILURES = node.PROBLEMS | {node.SILENT}
 NOTICED_NS = 20 * SECOND_NS
 """A swarm notices the loss of a node up to this much later, with the default heartbeat."""
 
@@ -128,6 +129,8 @@ class SwarmStories:
                 text = f"{self.did(own[-1], f'removed node {state.id}')}."
             case node.NodeStatus.DOWN:
                 text = self.went_down(downs.pop())
+            case node.NodeStatus.READY if state.unreachable:
+                text = f"node {state.id} is ready, but as a manager it is unreachable: {state.unreachable}."
             case node.NodeStatus.READY:
                 text = f"node {state.id} is ready, and {role}."
             case _:
@@ -139,7 +142,7 @@ class SwarmStories:
             ("leadership", self._lost_leadership(state.id)),
             ("role", self.setting(own, "role")),
             ("availability", self.setting(own, "availability")),
-            failure=state.status is node.NodeStatus.DOWN and state.message == node.SILENT,
+            failure=state.status in node.LIVING and bool(state.unreachable or state.message in _FAILURES),
         )
 
     def _lost_leadership(self, node_id: str) -> str:
@@ -171,7 +174,7 @@ class SwarmStories:
             node.STOPPED: "its engine was stopped",
         }
         reason = reasons.get(down.event.message, down.event.message)
-        account = self.own_account(down.key, down.time_ns) if down.event.message != node.STOPPED else ""
+        account = self.own_account(down.key, down.time_ns) if down.event.message in (node.SILENT, node.LEFT) else ""
         return f"node {down.key} went down {self.times.at(down.time_ns)}: {reason}.{account}"
 
     def own_account(self, node_id: str, time_ns: int) -> str:
@@ -204,7 +207,7 @@ class SwarmStories:
 
     def _failure(self, recorded: Recorded) -> str:
         match recorded.event:
-            case node.NodeWentDown(message=node.SILENT):
+            case node.NodeWentDown(message=message) if message in _FAILURES:
                 return self.went_down(recorded)
             case cluster.ClusterLed(node_id=leader):
                 how, failure = self._election(recorded)

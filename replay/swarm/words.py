@@ -54,6 +54,8 @@ def of_swarm(event: Event) -> str:
             return f"ready at {event.address}"
         case node.NodeWentDown():
             return f"down: {event.message}"
+        case node.NodeReplicationChanged():
+            return f"unreachable as a manager: {event.unreachable}" if event.unreachable else "reachable as a manager"
         case node.NodeManagerChanged() | membership.MembershipRoleChanged():
             return f"became a {'manager' if event.peer else 'worker'}"
         case membership.MembershipQuorumChanged():

@@ -105,11 +105,13 @@ def swarm_of(context: ApiContext) -> Swarm:
 
 async def current(context: ApiContext) -> SwarmManager:
     """Return this node's manager, with up-to-date read models; without a majority, the response says that they may be
-    old. Raises Rejected if this node is not a manager."""
+    old. Raises Rejected if this node is not a manager, or if the swarm goes on without it."""
     manager = swarm_of(context).manager
     if not await manager.refresh():
         if manager.views.nodes.get(manager.node_id) is None:  # empty lists would be wrong, and not only old
             raise Rejected(Reason.UNAVAILABLE, PREPARING)
+        if manager.exclusion:
+            raise Rejected(Reason.UNAVAILABLE, manager.exclusion)
         after_this_request(_mark_stale)
     return manager
 

@@ -31,6 +31,7 @@ from engine.peers.frames import (
     SessionHello,
 )
 from engine.reactors.base import ReactorContext
+from engine.reactors.cluster.condition import NodeCondition
 from engine.reactors.cluster.identity import NodeIdentity
 
 AGAIN_MS = 1000
@@ -86,6 +87,9 @@ class Agent:
         """Whether the leader says that one of its managers has gone on alone."""
         self.trouble = ""
         """Why there is no session, for users; "" if there is one."""
+        self.unreachable = ""
+        """Why the leader's entries do not arrive at this manager, as the leader of the present session says."""
+        self.condition = NodeCondition()
 
     async def run(self) -> None:
         """Run until cancelled, or until `say_goodbye`."""
@@ -132,6 +136,7 @@ class Agent:
                     await self._obey(connection.frames)
                     nursery.cancel_scope.cancel()
         finally:
+            self.unreachable, self.condition.session_began_at = "", math.inf
             self._left.set()
             await connection.frames.aclose()
 
@@ -149,7 +154,8 @@ class Agent:
         identity = self.identity
         request = identity.renewal_request() if identity.is_due else b""
         self._reported = self._context.application.state(MEMBERSHIP, SELF).managers
-        return Report(replace(self._describe(), trust=identity.trust), self._address, request, managers=self._reported)
+        description = replace(self._describe(), trust=identity.trust)
+        return Report(description, self._address, request, managers=self._reported, problem=self.condition.problem)
 
     async def _obey(self, frames: Frames) -> None:
         while True:
@@ -171,7 +177,8 @@ class Agent:
             self.trouble, self.ousted, self.removed, self._period_s = "", False, False, orders.period_s
             self._tried_at.clear()
             self._warned.clear()
-            self.manager_ids = orders.manager_ids
+            self.manager_ids, self.unreachable = orders.manager_ids, orders.unreachable
+            self.condition.session_began_at = min(self.condition.session_began_at, trio.current_time())
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate, orders.retired)
             self.admitted.set()

@@ -6,7 +6,9 @@ of the log, so a new leader continues where the last one stopped.
 
 from __future__ import annotations
 
+import contextlib
 import enum
+import logging
 import math
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,7 +18,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.cluster import ReportForked, ReportLeader
 from engine.aggregates.decider import Cause, Command, Rejected
-from engine.aggregates.node import NodeState, ReportManager, ReportNodeDown, UpdateNode
+from engine.aggregates.node import NodeState, ReportManager, ReportNodeDown, ReportReplication, UpdateNode
 from engine.aggregates.values.cluster import Role
 from engine.bulkhead import run_forever
 from engine.errors import PortError
@@ -38,6 +40,11 @@ class Step(enum.IntEnum):
 
 LOOK_AGAIN_S = {Step.NOTHING: math.inf, Step.WAITS: 1.0, Step.CATCHES_UP: 0.1, Step.CHANGED: 0.0}
 """The time until the next check if no event comes before."""
+REPLICATION_CHECK_S = 1.0
+UNREACHABLE_S = 5.0
+"""A manager that has neither been up to date nor made progress for this long is unreachable."""
+
+logger = logging.getLogger("ishmael.swarm")
 
 
 class LeaderDuties:
@@ -72,6 +79,7 @@ class LeaderDuties:
             await self._manager.next_event(0)
         nursery.start_soon(self._keep_members, name="members")
         nursery.start_soon(self._manager.sessions.watch, name="heartbeats")
+        run_forever(nursery, "replication", self._watch_replication)
         run_forever(nursery, "cluster volumes", self._manager.services.volumes.run)
         run_forever(nursery, "network plugins", self._manager.services.call_network_plugins)
         run_forever(nursery, "orders", self._manager.sessions.follow)
@@ -79,6 +87,32 @@ class LeaderDuties:
         run_forever(
             nursery, "orchestrator", partial(orchestrate, manager.log, manager.views, manager.now_ns, self.term)
         )
+
+    async def _watch_replication(self) -> None:
+        """Record in the log which managers the entries do not reach, so that all managers show the same."""
+        manager = self._manager
+        matches: dict[int, int] = {}
+        worked_at: dict[int, float] = {}
+        while True:
+            for node in [node for node in manager.views.nodes if node.peer]:
+                follower, now = manager.log.node.follower(PeerID(node.peer)), trio.current_time()
+                has_advanced = follower.match > matches.get(node.peer, follower.match)
+                matches[node.peer] = follower.match
+                if node.peer == manager.log.id or has_advanced or (follower.answers and follower.is_current):
+                    worked_at[node.peer] = now
+                    await self._report_replication(node, "")
+                elif now - worked_at.setdefault(node.peer, now) >= UNREACHABLE_S:
+                    silent = f"it does not answer the leader at {node.manager_address}"
+                    await self._report_replication(node, "its log falls behind" if follower.answers else silent)
+            await trio.sleep(REPLICATION_CHECK_S)
+
+    async def _report_replication(self, node: NodeState, unreachable: str) -> None:
+        if unreachable == node.unreachable:
+            return
+        with contextlib.suppress(Rejected, PortError):  # The next check tries again.
+            await self.execute(ReportReplication(node_id=node.id, at=self._manager.now_ns(), unreachable=unreachable))
+            if unreachable:
+                logger.warning("manager %s is unreachable: %s", node.name or node.id, unreachable)
 
     async def _settle_fork(self) -> None:
         """After `--force-new-cluster`, record it in the log, and make the lost managers workers that are down."""

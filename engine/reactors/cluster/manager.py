@@ -62,6 +62,7 @@ LEADERLESS_S = 2.0
 NO_QUORUM_S = 5.0
 MANAGERS_MAX = 256
 GOODBYE_S = 0.5
+LEFT_BEHIND = "this manager does not receive the swarm's log: {}. Run this command on another manager"
 RECOVERING = (
     "this manager's copy of the swarm's log is older than what it has acknowledged. It does not vote until a leader has"
     " brought it up to date. If no other manager has a newer copy, run `docker swarm init --force-new-cluster`"
@@ -256,24 +257,37 @@ class Manager:
         return bool(node.peer) and node.peer == self.log.leader
 
     def is_reachable(self, node: NodeState) -> bool:
-        """Whether a manager responds: to the leader, according to the log, which is what other managers know.
-        Without a leader, this manager's own connections count."""
-        heard = self.log.leader not in (None, self.log.id) or self.connections.is_connected(PeerID(node.peer))
-        return node.id == self.node_id or (heard and node.status is NodeStatus.READY)
+        """Whether the leader's entries arrive at a manager. The log says so, and all managers therefore agree. Without
+        a leader the log is not updated, and this manager's own connections count."""
+        if self.log.leader is None:
+            return node.id == self.node_id or (self.connections.is_connected(PeerID(node.peer)) and not node.is_silent)
+        return self.is_leader(node) or not (node.unreachable or node.is_silent)
+
+    def can_vote_now(self, node: NodeState) -> bool:
+        """Like `is_reachable`, for decisions about the majority: the leader does not wait until the log has a loss."""
+        is_own_follower = self.log.leader == self.log.id and node.id != self.node_id
+        return self.is_reachable(node) and (not is_own_follower or self.connections.is_connected(PeerID(node.peer)))
+
+    @property
+    def exclusion(self) -> str:
+        """Why the swarm is known to go on without this manager, whose state is therefore wrong; "" if it is not."""
+        if self.agent.removed:
+            return REMOVED.format(self.node_id)
+        return LEFT_BEHIND.format(self.agent.unreachable) if self.agent.unreachable else ""
 
     @property
     def trouble(self) -> str:
         """A problem for users; "" if there is none."""
         if self.log.node.disk_trouble:
             return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
-        if self.agent.removed:
-            return REMOVED.format(self.node_id)
+        if self.exclusion:
+            return self.exclusion
         if self.log.node.recovering and not self.agent.ousted:
             return RECOVERING
         if self.log.leader is None:
             return OLD_HISTORY if self.agent.ousted else NO_LEADER
         forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked
-        return OLD_HISTORY if forked else ""
+        return OLD_HISTORY if forked else self.agent.condition.problem
 
     @property
     def knows_of_fork(self) -> bool:

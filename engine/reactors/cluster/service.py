@@ -327,7 +327,7 @@ class SwarmService:
             return 0, 0
         manager = self._as_manager(self._part)
         managers = [node for node in manager.views.nodes if node.peer]
-        reachable = sum(1 for node in managers if manager.is_reachable(node))
+        reachable = sum(1 for node in managers if manager.can_vote_now(node))
         return reachable, len(managers) - reachable
 
     # -- orders of the leader ------------------------------------------------------------------------------------------
@@ -471,7 +471,7 @@ class SwarmService:
         engine."""
         from engine.reactors.services.task_agent import TaskAgent
 
-        started, tasks = False, TaskAgent(self._context, self._support, node_id, part.services)
+        started, tasks = False, TaskAgent(self._context, self._support, node_id, part.services, part.agent.condition)
         try:
             with ungrouped():
                 async with part.running(), trio.open_nursery() as nursery:

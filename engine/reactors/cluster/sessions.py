@@ -15,7 +15,16 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import LEFT, SILENT, STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
+from engine.aggregates.node import (
+    LEFT,
+    PROBLEMS,
+    SILENT,
+    STOPPED,
+    NodeState,
+    NodeStatus,
+    ReportNodeDown,
+    ReportNodeReady,
+)
 from engine.aggregates.values.cluster import NodeDescription, NodeID
 from engine.errors import PortError
 from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, PeerGone, Refused, Report
@@ -123,6 +132,7 @@ class Sessions:
             period_s=self.period_s,
             history=manager.history,
             retired=manager.retired,
+            unreachable=node.unreachable,
         )
 
     def _manager_ids(self) -> dict[str, str]:
@@ -143,8 +153,12 @@ class Sessions:
             await self._execute(ReportNodeDown(node_id=node_id, at=at, message=LEFT if report.has_left else STOPPED))
             return True
         node = self._manager.views.nodes.get(node_id)
-        if node is not None:
+        if node is None:
+            return False
+        if report.problem not in PROBLEMS:
             await self._record_ready(node, report, remote)
+        elif node.message != report.problem and self._allowance.spend(node_id):
+            await self._execute(ReportNodeDown(node_id=node_id, at=at, message=report.problem))
         return False
 
     async def _record_ready(self, node: NodeState, report: Report, remote: str) -> None:
@@ -225,7 +239,7 @@ class Sessions:
                     await self._report_down(node)
 
     async def _report_down(self, node: NodeState) -> None:
-        if node.status is not NodeStatus.DOWN:
+        if not node.is_silent:
             at = self._manager.now_ns()
             await self._execute(ReportNodeDown(node_id=node.id, at=at, message=SILENT))
 

@@ -91,7 +91,7 @@ class Settings:
         if spec.role is Role.WORKER and node.spec.role is Role.MANAGER:
             commands.append(DropManager(cluster_id=manager.cluster_id, node_id=node.id))
             others = [each for each in manager.views.nodes if each.peer and each.id != node.id]
-            reachable = sum(1 for each in others if manager.is_reachable(each))
+            reachable = sum(1 for each in others if manager.can_vote_now(each))
             if others and reachable <= len(others) // 2:
                 raise refused("FailedPrecondition", QUORUM_LOST)
         elif spec.role is Role.MANAGER and node.spec.role is Role.WORKER:

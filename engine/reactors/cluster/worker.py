@@ -41,7 +41,7 @@ class Worker:
     @property
     def trouble(self) -> str:
         """A problem for users, such as why the leader does not hear from this node; "" if there is none."""
-        return OLD_HISTORY if self.agent.forked else self.agent.trouble
+        return OLD_HISTORY if self.agent.forked else self.agent.trouble or self.agent.condition.problem
 
     def describe_again(self) -> None:
         """Report this node's description now."""

@@ -99,8 +99,10 @@ class Dispatcher:
             await log_grows(application.pump, after)
 
     async def _show_life(self) -> None:
+        """A manager that no longer follows the log falls silent, so that its nodes go to another one."""
         while True:
             await trio.sleep(QUIET_S)
+            await self._log.node.read_index()
             for number, link in enumerate(list(self._links.values()), 1):
                 link.post(NO_CHANGES)
                 if number % NODES_AT_ONCE == 0:

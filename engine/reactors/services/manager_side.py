@@ -26,6 +26,9 @@ from engine.reactors.services.waiting import log_grows
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
 
+OWN_LOG_S = 3.0
+"""Longer than an election."""
+
 
 class RemoteManagers:
     """Tries the managers in turn, beginning with a random one, so that they share the workers."""
@@ -36,7 +39,8 @@ class RemoteManagers:
         self._turns = itertools.count(context.entropy.below(1 << 16))
 
     async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
-        addresses = (address,) if address else self._context.application.state(MEMBERSHIP, SELF).managers
+        own = self._context.application.state(MEMBERSHIP, SELF)
+        addresses = [address] if address else [other for other in own.managers if other != own.addresses.advertise]
         if not addresses:
             raise PortError("get assignments", "no manager is known")
         frames = (await self._identity.dial(addresses[next(self._turns) % len(addresses)])).frames
@@ -90,10 +94,19 @@ class ManagerServices:
     async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
         if address not in ("", self._manager.addresses.advertise):
             return await self._others.connect(hello, address)
-        await self._manager.prepared()
+        if not address and not await self._has_current_log():
+            return await self._others.connect(hello)
         near, far = loopback()
         self._nursery.start_soon(self._serve_own, hello, far, name="own node")
         return near
+
+    async def _has_current_log(self) -> bool:
+        """A manager that the leader's entries do not reach gets its own assignments from another one, like a worker."""
+        with trio.move_on_after(OWN_LOG_S):
+            await self._manager.prepared()
+            await self._manager.log.node.read_index()
+            return True
+        return False
 
     async def _serve_own(self, hello: TasksHello | LogsHello, frames: Frames) -> None:
         with Bulkhead("own node").contain(), contextlib.suppress(PortError):

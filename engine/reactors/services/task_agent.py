@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Protocol
@@ -37,6 +38,7 @@ from engine.peers.task_frames import (
 )
 from engine.planning.services.items import AnyItem, Assigned, TaskItem
 from engine.reactors.base import ReactorContext, follow_log
+from engine.reactors.cluster.condition import NodeCondition
 from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.services.executor import Executor, local_tasks, remove_task
 from engine.reactors.services.guests import Guests
@@ -64,7 +66,15 @@ class ManagerAccess(Protocol):
 
 
 class TaskAgent:
-    def __init__(self, context: ReactorContext, support: TaskSupport, node_id: NodeID, managers: ManagerAccess) -> None:
+    def __init__(
+        self,
+        context: ReactorContext,
+        support: TaskSupport,
+        node_id: NodeID,
+        managers: ManagerAccess,
+        condition: NodeCondition,
+    ) -> None:
+        self._condition = condition
         self._context = context
         self._support = support
         self._managers = managers
@@ -120,6 +130,7 @@ class TaskAgent:
                     await until_first(partial(self._receive, frames), partial(self._send, frames))
             except PortError as error:
                 logger.debug("no assignments: %s", error.message)
+            self._condition.assignments_lost_at = min(self._condition.assignments_lost_at, trio.current_time())
             await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
 
     async def _receive(self, frames: Frames) -> None:
@@ -145,6 +156,7 @@ class TaskAgent:
                     raise PortError("get assignments", message.words)
 
     def _assign(self, assigned: Assigned) -> None:
+        self._condition.assignments_lost_at = math.inf
         self._tasks = assigned.all(TaskItem)
         self._by_container = {container_of(key): TaskID(key) for key in self._tasks}
         self.guests.assigned = assigned

@@ -37,6 +37,8 @@ class Switch:
 
     def heal(self) -> None:
         self.blocked: set[frozenset[str]] = set()
+        self.closed: set[str] = set()
+        """Addresses at which a firewall drops new connections."""
         self.delay_s = self.reset = self.double = 0.0
 
     def passes(self, one: str, other: str) -> bool:
@@ -67,7 +69,7 @@ class SimulatedPeers:
 
     async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:
         await trio.sleep(0.001 + 2 * self.switch.delay_s)
-        while not self.switch.passes(self.address, host):
+        while not self.switch.passes(self.address, host) or host in self.switch.closed:
             await trio.sleep(1)
         listener = self.switch.listeners.get((host, port))
         if listener is None or self._dead:

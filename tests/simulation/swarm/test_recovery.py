@@ -2,11 +2,36 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
+import pytest
 import trio
 
+from engine.aggregates.node import NO_ASSIGNMENTS
+from engine.errors import PortError
+from engine.reactors.services.manager_side import RemoteManagers
+from tests.simulation.lives import IMAGE
+from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host
-from tests.simulation.swarm.swarm import Swarm
+from tests.simulation.swarm.swarm import Refused, Swarm, must
 from tests.simulation.swarm.test_stories import configs, create, given
+
+FOREVER = Behaviour(after_s=None)
+GLOBAL = {"Global": {}}
+
+
+async def deploy(host: Host, name: str, mode: dict, behaviour: Behaviour = FOREVER, **task: object) -> None:
+    template = {"ContainerSpec": {"Image": IMAGE, "Args": behaviour.words}, **task}
+    await must(host, "POST", "/services/create", {"Name": name, "Mode": mode, "TaskTemplate": template})
+
+
+async def listed(host: Host) -> dict[str, str]:
+    """Return what `docker node ls` shows of each host."""
+    rows = {}
+    for node in await must(host, "GET", "/nodes"):
+        reachability = node.get("ManagerStatus", {}).get("Reachability", "")
+        rows[node["Description"]["Hostname"]] = f"{node['Status']['State']} {reachability}".strip()
+    return rows
 
 
 def recoveries(host: Host) -> list[bool]:
@@ -50,3 +75,65 @@ async def test_a_manager_does_not_elect_a_leader_that_lacks_what_it_has_forgotte
     leader.heal()
     await swarm.come_to_rest()
     assert await configs(behind) == await configs(restored) == {"acknowledged"}
+
+
+@given(3)
+async def test_a_manager_whose_port_is_closed_is_unreachable_everywhere_and_runs_its_tasks(swarm: Swarm) -> None:
+    leader, other, closed = swarm.hosts
+    swarm.switch.closed.add(closed.address)
+    closed.die()
+    await trio.sleep(1)
+    await deploy(leader, "each", GLOBAL)
+    await trio.sleep(15)
+    shown = {"host1": "ready reachable", "host2": "ready reachable", "host3": "ready unreachable"}
+    assert await listed(leader) == await listed(other) == shown
+    assert [len(host.machine.processes) for host in swarm.hosts] == [1, 1, 1]
+    with pytest.raises(Refused, match=r"503 .* does not answer the leader at 10\.9\.0\.3:2377"):
+        await listed(closed)
+    assert "does not receive the swarm's log" in closed.status.error
+    with pytest.raises(Refused, match="loss of quorum"):
+        await swarm.set_role(other.status.node_id, "worker", leader)
+    swarm.heal()
+    await swarm.come_to_rest()
+    assert set((await listed(closed)).values()) == {"ready reachable"}
+
+
+@given(1, 1)
+async def test_a_node_that_gets_no_assignments_is_down_and_its_tasks_go_elsewhere(swarm: Swarm) -> None:
+    leader, worker = swarm.hosts
+    with patch.object(RemoteManagers, "connect", side_effect=PortError("connect", "refused")):
+        worker.die()
+        await trio.sleep(1)
+        await deploy(leader, "web", {"Replicated": {"Replicas": 2}})
+        await trio.sleep(35)
+        assert ((await listed(leader))["host2"], worker.status.error) == ("down", NO_ASSIGNMENTS)
+        assert len(leader.machine.processes) == 2
+    await swarm.come_to_rest()
+
+
+@given(3, 1)
+async def test_a_long_time_without_a_leader_costs_no_task(swarm: Swarm) -> None:
+    first, *followers, worker = swarm.hosts
+    await deploy(first, "each", GLOBAL)
+    await trio.sleep(2)
+    for host in followers:
+        host.stay_down()
+    await trio.sleep(60)
+    swarm.heal()
+    await swarm.come_to_rest()
+    await trio.sleep(10)
+    assert len(worker.machine.begun) == 1
+
+
+@given(3)
+async def test_a_removed_manager_does_not_answer_from_its_old_state(swarm: Swarm) -> None:
+    first, _, removed = swarm.hosts
+    node_id = removed.status.node_id
+    removed.stay_down()
+    await swarm.set_role(node_id, "worker", first)
+    await trio.sleep(1)
+    await must(first, "DELETE", f"/nodes/{node_id}?force=1")
+    removed.heal()
+    await trio.sleep(5)
+    with pytest.raises(Refused, match=r"503 .* it was removed"):
+        await listed(removed)
