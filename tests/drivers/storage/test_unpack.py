@@ -248,3 +248,10 @@ def test_an_archive_without_its_last_padding_is_whole(tmp_path: Path) -> None:
         assert (tmp_path / str(step) / "b").read_bytes() == b"text"
     with pytest.raises(TarError):
         unpack(whole[: end - 1], tmp_path / "cut")
+
+
+def test_a_sparse_map_of_more_than_a_mebibyte_is_refused(tmp_path: Path) -> None:
+    sparse_map = b"400000\n" + b"0\n0\n" * 400_000 + bytes(512)
+    headers = {"GNU.sparse.major": "1", "GNU.sparse.minor": "0", "GNU.sparse.realsize": "0"}
+    with pytest.raises(TarError, match="sparse map too long"):
+        unpack(archive(("f", {"pax_headers": headers, "data": sparse_map})), tmp_path / "root")

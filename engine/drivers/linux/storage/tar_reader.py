@@ -31,6 +31,7 @@ _HEADER = struct.Struct("100s8s8s8s12s12s8sB100s8s32s32s8s8s155s12x")
 _ZERO_BLOCK = bytes(BLOCK)
 _XATTR = b"SCHILY.xattr."
 _INT64_MAX = (1 << 63) - 1
+_SPARSE_MAP_TOO_LONG = "archive/tar: sparse map too long"
 
 
 class TarError(ValueError):
@@ -182,9 +183,13 @@ class TarReader:
         more = _sparse_fields(header[386:482], segments)
         extended = header[482] != 0
         entry.size = _number(header[483:495])
+        map_size = 0
         while extended:
+            map_size += BLOCK
+            if map_size > EXTENDED_BYTES_MAX:
+                raise TarError(_SPARSE_MAP_TOO_LONG)
             block = self._block()
-            if block is None or len(segments) * 24 > EXTENDED_BYTES_MAX:
+            if block is None:
                 raise TarError("archive/tar: damaged sparse map")
             more = more and _sparse_fields(block[:504], segments)
             extended = block[504] != 0
@@ -208,10 +213,13 @@ class TarReader:
     def _sparse_1_0(self) -> list[tuple[int, int]]:
         """The map is at the start of the data: decimal numbers, one per line, padded to a block."""
         numbers: list[int] = []
-        text, wanted = b"", -1
+        text, wanted, map_size = b"", -1, 0
         while wanted < 0 or len(numbers) < wanted:
-            if self._data_left < BLOCK or len(text) > EXTENDED_BYTES_MAX:
+            if self._data_left < BLOCK:
                 raise TarError("archive/tar: damaged sparse map")
+            map_size += BLOCK
+            if map_size > EXTENDED_BYTES_MAX:
+                raise TarError(_SPARSE_MAP_TOO_LONG)
             text += self._block() or b""
             self._data_left -= BLOCK
             *lines, text = text.split(b"\n")
@@ -307,6 +315,7 @@ def _pax_records(data: bytes) -> dict[bytes, bytes]:
     """Parse `<length> <key>=<value>\\n`; the length includes itself. The sparse format 0.0 repeats two keys, whose
     values are collected as the map of format 0.1."""
     records: dict[bytes, bytes] = {}
+    sparse_map: list[bytes] = []
     position = 0
     while position < len(data):
         space = data.find(b" ", position, position + 20)
@@ -318,10 +327,12 @@ def _pax_records(data: bytes) -> dict[bytes, bytes]:
         if end > len(data) or end <= space + 1 or data[end - 1 : end] != b"\n" or not equals or not key:
             raise TarError("archive/tar: damaged extended header")
         if key in (b"GNU.sparse.offset", b"GNU.sparse.numbytes"):
-            records[b"GNU.sparse.map"] = records.get(b"GNU.sparse.map", b"") + value + b","
+            sparse_map.append(value)
         else:
             records[key] = value
         position = end
+    if sparse_map:
+        records[b"GNU.sparse.map"] = b",".join(sparse_map)
     return records
 
 
