@@ -114,3 +114,14 @@ async def test_a_submodule_never_brings_files_of_the_host(served: tuple[Path, st
         with pytest.raises(PortError):
             await CHECK_OUT(Repository(url=url), Checkout(), str(into))
         assert not (tmp_path / "made").exists()
+
+
+async def test_a_repository_above_the_data_root_is_ignored(tmp_path: Path) -> None:
+    (proxy := tmp_path / "proxy").write_text(f"#!/bin/sh\ntouch {tmp_path}/ran\n")
+    proxy.chmod(0o755)
+    git(tmp_path, "init", "-q")
+    git(tmp_path, "config", "core.gitProxy", str(proxy))
+    (into := tmp_path / "data/builds/diff").mkdir(parents=True)
+    with pytest.raises(PortError):
+        await CHECK_OUT(Repository(url="git://127.0.0.1:1/repository"), Checkout(), str(into))
+    assert not (tmp_path / "ran").exists()

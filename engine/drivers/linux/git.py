@@ -143,6 +143,7 @@ class _Git:
             "PATH": os.environ.get("PATH", os.defpath),
             "LC_ALL": "C",
             "HOME": "/dev/null",
+            "GIT_CEILING_DIRECTORIES": os.path.dirname(os.path.realpath(self._directory)),
             "GIT_CONFIG_NOSYSTEM": "1",
             "GIT_CONFIG_GLOBAL": "/dev/null",
             "GIT_ALLOW_PROTOCOL": "http:https:ssh:git",  # not the repositories of the host
