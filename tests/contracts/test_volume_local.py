@@ -169,3 +169,15 @@ async def test_many_directories_of_a_volume_and_many_volumes_are_filled_at_once(
     await volumes.fill([*parts, *(Fill(name, f"/{name}") for name in names[1:])], (str(image),))
     assert [os.listdir(paths[names[0]] / part) for part in ("one", "two")] == [["x"], ["x"]]
     assert all(os.listdir(paths[name]) == ["x"] for name in names[1:])
+
+
+async def test_a_sparse_file_keeps_its_holes_in_a_volume(volumes: LocalVolumes, tmp_path: Path) -> None:
+    (tmp_path / "image/data").mkdir(parents=True)
+    with open(source := tmp_path / "image/data/sparse", "wb") as file:
+        file.seek(20 << 20)
+        file.write(b"middle")
+        file.truncate(40 << 20)
+    copy = Path(await volumes.create(NAME, {}), "sparse")
+    await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
+    assert copy.stat().st_blocks * 512 < 1 << 20
+    assert copy.read_bytes() == source.read_bytes()

@@ -126,10 +126,7 @@ def copy_content(
         try:
             head = os.read(reader, _SMALL_BYTES)
             if len(head) == _SMALL_BYTES or os.write(writer, head) < len(head):
-                os.lseek(reader, 0, os.SEEK_SET)
-                os.lseek(writer, 0, os.SEEK_SET)
-                while _copy_some(reader, writer):
-                    pass
+                _copy_extents(reader, writer)
             if finish is not None:
                 finish(reader, writer)
         finally:
@@ -138,13 +135,32 @@ def copy_content(
         os.close(reader)
 
 
-def _copy_some(reader: int, writer: int) -> int:
+def _copy_extents(reader: int, writer: int) -> None:
+    """Copy the parts of a file that hold data. Holes stay holes, so a sparse file cannot fill the disk."""
+    size = os.fstat(reader).st_size
+    position = 0
+    while position < size:
+        try:
+            position = os.lseek(reader, position, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # The rest is a hole.
+                raise
+            break
+        end = os.lseek(reader, position, os.SEEK_HOLE)
+        while position < end and (copied := _copy_range(reader, writer, position, min(end - position, _COPY_BYTES))):
+            position += copied
+        position = end
+    os.ftruncate(writer, size)
+
+
+def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:
     try:
-        return os.copy_file_range(reader, writer, _COPY_BYTES)
+        return os.copy_file_range(reader, writer, size, offset, offset)
     except OSError as error:
         if error.errno not in (errno.EXDEV, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS):
             raise
-        return os.sendfile(writer, reader, None, _COPY_BYTES)
+        os.lseek(writer, offset, os.SEEK_SET)
+        return os.sendfile(writer, reader, offset, size)
 
 
 def _copy_attributes(source: str, target: str, found: os.stat_result, copy: Copy, *, follow: bool) -> None:
