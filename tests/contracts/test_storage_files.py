@@ -255,3 +255,14 @@ async def test_changes_and_their_archive_tell_what_the_container_did(storage: Li
 async def rootfs_of_second(storage: LinuxStorage, *layers: bytes) -> RootFilesystem:
     await storage.rootfs.discard_rootfs(CONTAINER)
     return await rootfs_of(storage, *layers)
+
+
+@pytest.mark.parametrize("destination", ["/host/proc", "/with space"])
+async def test_a_bind_of_proc_leads_to_no_file_of_the_host(
+    storage: LinuxStorage, tmp_path: Path, destination: str
+) -> None:
+    (secret := tmp_path / "secret").write_text("of the host")
+    rootfs = await rootfs_of(storage, layer_of({"a": None}))
+    root = root_of(rootfs, mounts=(FilesMount(source="/proc", destination=destination, rw=False),))
+    with pytest.raises(PortError):
+        await tar_of(storage.files.archive(root, f"{destination}/{os.getpid()}/root{secret}"))

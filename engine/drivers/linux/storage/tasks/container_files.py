@@ -10,6 +10,7 @@ Source: moby daemon/archive_unix.go, containerfs_linux.go.
 from __future__ import annotations
 
 import contextlib
+import encodings.unicode_escape  # noqa: F401 - needed after the root has changed
 import importlib
 import io
 import os
@@ -186,7 +187,7 @@ def _mount_points(pid: int, kinds: Collection[bytes]) -> Iterator[bytes]:
         for line in mounts:
             before, _, after = line.partition(b" - ")
             if after.split()[0] in kinds:
-                yield before.split()[4]
+                yield before.split()[4].decode("unicode_escape").encode("latin-1")
 
 
 def _enter_stopped(fields: FilesFields, *, write: bool) -> None:
@@ -216,6 +217,8 @@ def _enter_stopped(fields: FilesFields, *, write: bool) -> None:
     if write and fields["readonly"]:
         mounts.set_mount_attributes(-1, os.fsencode(place), mounts.MOUNT_ATTR_RDONLY, recursive=False)
     mounts.set_mount_attributes(-1, os.fsencode(place), NO_DEVICES, recursive=True)
+    prefix = os.fsencode(os.path.realpath(place))
+    confine_root(path for path in list(_mount_points(os.getpid(), {b"proc"})) if path.startswith(prefix))
     os.chroot(place)
 
 
