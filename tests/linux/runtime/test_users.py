@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -100,3 +101,17 @@ async def test_a_container_that_has_written_its_users_does_not_get_those_of_its_
         (tmp_path / layer / "etc").mkdir(parents=True)
         (tmp_path / layer / "etc/passwd").write_text(f"ahab:x:{uid}:1::/:\n")
         assert (await identities.resolve("ahab", (), rootfs)).uid == uid
+
+
+async def test_a_long_passwd_costs_the_engine_no_more_memory_than_its_size(tmp_path: Path) -> None:
+    identities = LinuxIdentities(trio.CapacityLimiter(1))
+    (tmp_path / "lower/etc").mkdir(parents=True)
+    (tmp_path / "upper").mkdir()
+    size = (tmp_path / "lower/etc/passwd").write_text("a:x:1:1\n" * 100_000 + "ahab:x:11:7::/:\n")
+    rootfs = RootFilesystem(lowers=(str(tmp_path / "lower"),), upper=str(tmp_path / "upper"), work="")
+    tracemalloc.start()
+    try:
+        assert (await identities.resolve("ahab", (), rootfs)).uid == 11
+        assert tracemalloc.get_traced_memory()[1] < size + (9 << 20)
+    finally:
+        tracemalloc.stop()

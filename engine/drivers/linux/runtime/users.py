@@ -7,11 +7,12 @@ Never uses the host's users.
 
 from __future__ import annotations
 
+import io
 import os
 import stat
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 import trio
@@ -28,6 +29,9 @@ _NUMBER = regexp.compile(r"[+-]?[0-9]{1,18}")
 DIGITS_MAX = 19
 LINKS_MAX = 40
 FILE_SIZE_MAX = 8 << 20
+HOME_LENGTH_MAX = 4096
+GROUPS_MAX = 65536
+"""The kernel's limit of supplementary groups."""
 
 REMEMBERED = 256
 """The maximum number of cached results."""
@@ -50,7 +54,8 @@ class PasswdEntry(msgspec.Struct, frozen=True, kw_only=True):
 class GroupEntry(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     gid: int
-    members: tuple[str, ...]
+    members: str
+    """Separated by commas."""
 
 
 class LinuxIdentities:
@@ -100,20 +105,34 @@ def _stamps_of(rootfs: RootFilesystem, pid: int) -> Stamps | None:
 
 def resolve_identity(user: str, groups: Sequence[str], read: ReadFile) -> Identity:
     """read: returns a file's content, b"" if it is missing. Raises PortError(INVALID)."""
-    entries, group_entries = parse_passwd(read("/etc/passwd")), parse_group(read("/etc/group"))
+    group_file = read("/etc/group")
     user_part, _, group_part = user.partition(":")
-    uid, gid, home, name = _find_user(user_part or "0", entries, known_by_name=bool(user_part))
+    uid, gid, home, name = _find_user(
+        user_part or "0", parse_passwd(read("/etc/passwd")), known_by_name=bool(user_part)
+    )
+    if len(home) > HOME_LENGTH_MAX:
+        raise _invalid(f"the home directory of user {user_part or uid} is longer than {HOME_LENGTH_MAX} characters")
     supplementary: list[int] = []
     if group_part:
-        gid = _find_group(group_part, group_entries, "unable")
+        gid = _find_group(group_part, parse_group(group_file), "unable")
     elif name:
-        supplementary = [entry.gid for entry in group_entries if name in entry.members]
-    supplementary += [_find_group(group, group_entries, "Unable") for group in groups]
+        supplementary = _groups_of(name, parse_group(group_file))
+    supplementary += [_find_group(group, parse_group(group_file), "Unable") for group in groups]
     # The primary group is also a supplementary group. Otherwise a setgid program could drop it (CVE-2022-36109).
     return Identity(uid=uid, gid=gid, additional_gids=tuple(dict.fromkeys([gid, *supplementary])), home=home or "/")
 
 
-def _find_user(wanted: str, entries: Sequence[PasswdEntry], *, known_by_name: bool) -> tuple[int, int, str, str]:
+def _groups_of(name: str, entries: Iterable[GroupEntry]) -> list[int]:
+    gids: dict[int, None] = {}
+    for entry in entries:
+        if f",{name}," in f",{entry.members},":
+            gids[entry.gid] = None
+            if len(gids) >= GROUPS_MAX:
+                raise _invalid(f"user {name} is a member of too many groups")
+    return list(gids)
+
+
+def _find_user(wanted: str, entries: Iterable[PasswdEntry], *, known_by_name: bool) -> tuple[int, int, str, str]:
     for entry in entries:
         if (known_by_name and entry.name == wanted) or str(entry.uid) == wanted:
             return _in_range(entry.uid), _in_range(entry.gid), entry.home, entry.name
@@ -122,7 +141,7 @@ def _find_user(wanted: str, entries: Sequence[PasswdEntry], *, known_by_name: bo
     return _in_range(int(wanted)), 0, "/", ""
 
 
-def _find_group(wanted: str, entries: Sequence[GroupEntry], word: str) -> int:
+def _find_group(wanted: str, entries: Iterable[GroupEntry], word: str) -> int:
     for entry in entries:
         if entry.name == wanted or str(entry.gid) == wanted:
             return _in_range(entry.gid)
@@ -141,23 +160,18 @@ def _invalid(message: str) -> PortError:
     return PortError("resolve user", message, fault=Fault.INVALID)
 
 
-def parse_passwd(content: bytes) -> tuple[PasswdEntry, ...]:
-    """Parse passwd. Invalid lines are skipped, as usual."""
-    found = []
+def parse_passwd(content: bytes) -> Iterator[PasswdEntry]:
+    """Parse passwd, one line at a time. Invalid lines are skipped, as usual."""
     for fields in _fields(content):
         if len(fields) >= 4 and fields[2].isdecimal() and fields[3].isdecimal():
             home = fields[5] if len(fields) > 5 else ""
-            found.append(PasswdEntry(name=fields[0], uid=_id(fields[2]), gid=_id(fields[3]), home=home))
-    return tuple(found)
+            yield PasswdEntry(name=fields[0], uid=_id(fields[2]), gid=_id(fields[3]), home=home)
 
 
-def parse_group(content: bytes) -> tuple[GroupEntry, ...]:
-    found = []
+def parse_group(content: bytes) -> Iterator[GroupEntry]:
     for fields in _fields(content):
         if len(fields) >= 3 and fields[2].isdecimal():
-            members = tuple(m for m in fields[3].split(",") if m) if len(fields) > 3 else ()
-            found.append(GroupEntry(name=fields[0], gid=_id(fields[2]), members=members))
-    return tuple(found)
+            yield GroupEntry(name=fields[0], gid=_id(fields[2]), members=fields[3] if len(fields) > 3 else "")
 
 
 def _id(digits: str) -> int:
@@ -165,9 +179,11 @@ def _id(digits: str) -> int:
     return int(digits) if len(digits) < DIGITS_MAX else ID_MAX + 1
 
 
-def _fields(content: bytes) -> list[list[str]]:
-    lines = (line.strip() for line in content.decode(errors="replace").splitlines())
-    return [line.split(":") for line in lines if line and not line.startswith("#")]
+def _fields(content: bytes) -> Iterator[list[str]]:
+    for raw_line in io.BytesIO(content):
+        line = raw_line.decode(errors="replace").strip()
+        if line and not line.startswith("#"):
+            yield line.split(":", 6)
 
 
 def stamps(pid: int) -> Stamps | None:
