@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.linux.storage import kernel
@@ -144,10 +145,12 @@ async def test_a_fill_that_was_cut_short_begins_again(volumes: LocalVolumes, tmp
     (image / "data").mkdir(parents=True)
     (image / "data/whole").write_text("x")
     path = await volumes.create(NAME, {})
-    Path(path, "half").write_text("")
-    (tmp_path / "volumes/sea/filling").touch()
+    Path(path, ".ishmael-fill").mkdir()
+    Path(path, ".ishmael-fill/half").write_text("")
+    Path(path, "of-a-container").write_text("")
+    (tmp_path / "volumes/sea/filling").symlink_to(".")
     await volumes.fill([Fill(NAME, "/data")], (str(image),))
-    assert os.listdir(path) == ["whole"]
+    assert sorted(os.listdir(path)) == ["of-a-container", "whole"]
     other = VolumeName("other")
     path = await volumes.create(other, {})
     await volumes.fill([Fill(other, "/none")], (str(image),))
@@ -181,3 +184,20 @@ async def test_a_sparse_file_keeps_its_holes_in_a_volume(volumes: LocalVolumes, 
     await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
     assert copy.stat().st_blocks * 512 < 1 << 20
     assert copy.read_bytes() == source.read_bytes()
+
+
+async def test_a_fill_that_fails_keeps_what_others_wrote_meanwhile(volumes: LocalVolumes, tmp_path: Path) -> None:
+    (tmp_path / "image/data").mkdir(parents=True)
+    (tmp_path / "image/data/too-large").write_bytes(b"x" * (2 << 20))
+    path = Path(await volumes.mount(NAME, {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}))
+
+    async def write_during_the_fill() -> None:
+        while not (tmp_path / "volumes/sea/filling").is_symlink():
+            await trio.lowlevel.checkpoint()
+        (path / "of-a-container").touch()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(write_during_the_fill)
+        with pytest.raises(PortError, match="no space left"):
+            await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
+    assert os.listdir(path) == ["of-a-container"]

@@ -2,7 +2,7 @@
 
 If the image has files at the mount points of volumes, the container is created with an intent to fill them, and the
 client waits for the outcome. After a restart, an engine repeats an intent without an outcome. Volumes that a crash left
-half filled are emptied first. If the volumes cannot be filled, the container is removed.
+half filled are completed. If the volumes cannot be filled, the container is removed.
 """
 
 from __future__ import annotations

@@ -48,8 +48,18 @@ def copy_tree(source: str, target: str, *, missing: bool = False) -> None:
 
 def copy_directory(source: int, target: int, copy: Copy) -> None:
     """Copy everything below one directory fd to another, then the directory's attributes."""
+    copy_entries(source, target, copy)
+    copy_directory_attributes(source, target, copy)
+
+
+def copy_entries(source: int, target: int, copy: Copy) -> None:
+    """Copy everything below one directory fd to another."""
     for name in sorted(os.listdir(source)):
         _copy_tree(source, target, name, os.stat(name, dir_fd=source, follow_symlinks=False), copy)
+
+
+def copy_directory_attributes(source: int, target: int, copy: Copy) -> None:
+    """Give one open directory the owner, mode, xattrs and times of another."""
     _copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", os.fstat(source), copy, follow=True)
 
 

@@ -53,6 +53,7 @@ _FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _AT_FDCWD = -100
+_RENAME_NOREPLACE = 1
 _RENAME_EXCHANGE = 2
 NO_DIRECTORY = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """The errors of opening a directory with RESOLVE_NO_SYMLINKS where there is nothing, a file or a link."""
@@ -91,6 +92,20 @@ def openat2(dir_fd: int, path: bytes, flags: int, *, mode: int = 0, resolve: int
 def exchange(one: str, other: str) -> None:
     """Swap two entries of one file system atomically."""
     _check(_libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE), one)
+
+
+def move_if_missing(source: int, target: int, name: bytes) -> None:
+    """Move an entry from one open directory to another, unless the target has that name."""
+    try:
+        _check(_libc.renameat2(source, name, target, name, _RENAME_NOREPLACE), os.fsdecode(name))
+    except FileExistsError:
+        return
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        # NFS and some FUSE file systems do not support the flag.
+        if not os.access(name, os.F_OK, dir_fd=target, follow_symlinks=False):
+            os.rename(name, name, src_dir_fd=source, dst_dir_fd=target)
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:

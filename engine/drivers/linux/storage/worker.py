@@ -47,6 +47,7 @@ _TASKS = {
     "extract": "container_files.extract",
     "export": "container_files.export",
     "fill": "filling.fill",
+    "discard_fill": "filling.discard_fill",
     "copy_root": "copying_root.copy_root",
     "probe_overlay": "probing.probe_overlay",
     "empty_trash": "sweeping.empty_trash",

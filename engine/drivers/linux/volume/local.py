@@ -10,10 +10,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import socket
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -122,8 +121,8 @@ class LocalVolumes:
             return True
 
     async def fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
-        """A marker beside the data names the directory that is being filled. If a crash interrupts this, the directory
-        is emptied and filled again, instead of being taken for a used volume."""
+        """A marker beside the data names the directory that is being filled. If a crash interrupts this, the next fill
+        adds what is missing, instead of taking the directory for a used volume."""
         waiting: Sequence[Fill] = fills
         while waiting:
             batch, waiting = self._next_batch(waiting)
@@ -151,10 +150,12 @@ class LocalVolumes:
             for each in fills:
                 mark = f"{self._folder(each.name)}/{_FILLING}"
                 if os.path.lexists(mark):
-                    await trio.to_thread.run_sync(self._undo, each.name, mark, limiter=self._limiter)
-                with _directory(self._data(each.name), each.subpath) as target:
-                    if target is None or os.listdir(target):
+                    if os.readlink(mark) == (each.subpath or "."):
+                        marked.append((mark, each))
                         continue
+                    await self._undo(each.name, mark)
+                if not _is_empty(self._data(each.name), each.subpath):
+                    continue
                 # Created with its content in one step, because an incomplete marker could name a larger directory
                 os.symlink(each.subpath or ".", mark)
                 marked.append((mark, each))
@@ -169,21 +170,17 @@ class LocalVolumes:
             for mark, _ in marked:
                 os.unlink(mark)
         except PortError:
-            # Now, because a marker that stays would make a later fill delete what containers write meanwhile.
             for mark, each in marked:
                 with as_port_error("fill volume"):
-                    await trio.to_thread.run_sync(self._undo, each.name, mark, limiter=self._limiter)
+                    await self._undo(each.name, mark)
             raise
         finally:
             with contextlib.suppress(OSError):
                 os.rmdir(place)
 
-    def _undo(self, name: VolumeName, mark: str) -> None:
-        """Empty a directory that was not filled completely. A marker that is a regular file was made by an older
-        engine, which filled whole volumes."""
-        with _directory(self._data(name), os.readlink(mark) if os.path.islink(mark) else ".") as directory:
-            if directory is not None:
-                _empty(self._places, f"/proc/self/fd/{directory}")
+    async def _undo(self, name: VolumeName, mark: str) -> None:
+        """Delete the staging directory of an unfinished fill, and its marker."""
+        await self._workers.run("discard_fill", {"volume": self._data(name), "subpath": os.readlink(mark)})
         os.unlink(mark)
 
     def _folder(self, name: VolumeName) -> str:
@@ -230,21 +227,20 @@ def _mode(path: str) -> int:
         return 0
 
 
-@contextlib.contextmanager
-def _directory(data: str, subpath: str) -> Iterator[int | None]:
-    """Yield an open directory of a volume; None if it does not exist."""
+def _is_empty(data: str, subpath: str) -> bool:
+    """Whether a directory of a volume exists and has no entries."""
     root = os.open(data, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        found = kernel.openat2(root, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY)
+        directory = kernel.openat2(root, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY)
     except OSError:
-        yield None
-        return
+        return False
     finally:
         os.close(root)
     try:
-        yield found
+        with os.scandir(directory) as children:
+            return next(children, None) is None
     finally:
-        os.close(found)
+        os.close(directory)
 
 
 def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:
@@ -305,14 +301,3 @@ def with_addresses(request: MountRequest) -> MountRequest:
 def _unmount(target: str) -> None:
     while is_mount_point(target):
         kernel.umount(target, kernel.MNT_DETACH)
-
-
-def _empty(places: Places, directory: str) -> None:
-    mounted = is_mount_point(directory)  # files cannot be renamed to another file system
-    for child in list(os.scandir(directory)):
-        if not mounted:
-            places.discard(child.path)
-        elif child.is_dir(follow_symlinks=False):
-            shutil.rmtree(child.path)
-        else:
-            os.unlink(child.path)

@@ -2,6 +2,9 @@
 
 The image is read through an overlay of its layers in the worker's own mount namespace, so the kernel merges the layers,
 and links resolve inside the image. Content, owner, modes, times, xattrs and hard links are copied.
+
+Other containers may use a volume meanwhile. The files are therefore copied into a staging directory and then moved
+beside it, so that undoing a fill deletes nothing that others wrote.
 """
 
 from __future__ import annotations
@@ -12,7 +15,11 @@ from typing import Any
 
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.confined import confined
-from engine.drivers.linux.storage.copying import Copy, copy_directory
+from engine.drivers.linux.storage.copying import Copy, copy_directory_attributes, copy_entries
+from engine.drivers.linux.storage.unpack import remove_tree
+
+STAGING = b".ishmael-fill"
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def fill(fields: dict[str, Any]) -> None:
@@ -45,4 +52,25 @@ def _fill_one(root: int, path: bytes, volume: str, subpath: str, id_map: Any) ->
         mount = stack.enter_context(confined(f"/proc/self/fd/{target}"))  # Other containers may use the volume.
         inside = os.open(mount, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, inside)
-        copy_directory(source, inside, Copy(id_map, mount))
+        copy = Copy(id_map, mount)
+        _remove_staging(inside)
+        os.mkdir(STAGING, 0o700, dir_fd=inside)
+        staging = os.open(STAGING, _DIRECTORY, dir_fd=inside)
+        stack.callback(os.close, staging)
+        copy_entries(source, staging, copy)
+        for name in os.listdir(staging):
+            kernel.move_if_missing(staging, inside, os.fsencode(name))
+        _remove_staging(inside)
+        copy_directory_attributes(source, inside, copy)
+
+
+def discard_fill(fields: dict[str, Any]) -> None:
+    """Delete what an unfinished fill left. fields: volume (its directory), subpath (below it)."""
+    data = os.open(fields["volume"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        _remove_staging(kernel.openat2(data, os.fsencode(fields["subpath"]) or b".", os.O_PATH | os.O_DIRECTORY))
+
+
+def _remove_staging(directory: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        remove_tree(directory, STAGING)
