@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume_drivers import PLUGIN
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
+from engine.drivers.linux.volume.plugged import PluggedVolumes
+from engine.drivers.ports.plugins import Plugin
 from engine.drivers.ports.volume import Fill
 from engine.errors import Fault, PortError
+from tests.compat.test_swapped_files import repeating
 
 pytestmark = pytest.mark.root
 NAME = VolumeName("sea")
@@ -201,3 +207,30 @@ async def test_a_fill_that_fails_keeps_what_others_wrote_meanwhile(volumes: Loca
         with pytest.raises(PortError, match="no space left"):
             await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
     assert os.listdir(path) == ["of-a-container"]
+
+
+class OnePlugin:
+    """A managed volume plugin whose volumes are all at /mounts/volume."""
+
+    def __init__(self, folder: Path) -> None:
+        self._plugin = Plugin(name="shelf", address="", folders=(("/mounts", str(folder)),))
+
+    async def find(self, name: str, kind: str, *, patient: bool) -> Plugin:
+        return self._plugin
+
+    async def call(self, name: str, method: str, request: object, answer: Any) -> Any:
+        return answer(mountpoint="/mounts/volume") if method == "VolumeDriver.Mount" else answer()
+
+
+async def test_a_plugin_that_swaps_its_mount_point_gets_no_folder_of_the_host(tmp_path: Path) -> None:
+    (tmp_path / "plugin/volume").mkdir(parents=True)
+    (tmp_path / "host/secret").mkdir(parents=True)
+    (tmp_path / "plugin/link").symlink_to(tmp_path / "host")
+    volumes = PluggedVolumes(Places(str(tmp_path)), Workers(), None, OnePlugin(tmp_path / "plugin"), "engine")
+    seen: set[str] = set()
+    with repeating(lambda: kernel.exchange(f"{tmp_path}/plugin/volume", f"{tmp_path}/plugin/link")):
+        for _ in range(100):
+            with contextlib.suppress(PortError):
+                seen.update(os.listdir(await volumes.mount(NAME, {PLUGIN: "shelf"})))
+            await volumes.unmount(NAME, {PLUGIN: "shelf"})
+    assert not seen

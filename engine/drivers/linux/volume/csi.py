@@ -7,6 +7,7 @@ the first call.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 from collections.abc import Callable, Mapping, Sequence
@@ -20,9 +21,9 @@ from msgspec.structs import replace
 from engine.aggregates.values.cluster import CsiNode
 from engine.aggregates.values.cluster_volume import CsiVolume, Topology, VolumeInfo
 from engine.build.wire import M, Message
+from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
-from engine.drivers.linux.volume.local import is_mount_point
-from engine.drivers.linux.volume.plugged import on_host
+from engine.drivers.linux.volume.plugged import opened_on_host
 from engine.drivers.plugins import csi_messages as m
 from engine.drivers.ports.csi import MountedVolume
 from engine.drivers.ports.plugins import Plugin, Plugins
@@ -115,14 +116,14 @@ class CsiStorage:
             _capability(volume),
         )
         if staging:
-            await _in_thread(lambda: os.makedirs(on_host(plugin, staging), exist_ok=True))
+            await _in_thread(partial(_make_directories, plugin, staging))
             stage = m.NodeStageVolume(info.volume_id, context, staging, capability, volume.secrets, info.volume_context)
             await _call(plugin, "Node/NodeStageVolume", stage, m.Empty)
         readonly = volume.settings.spec.access_mode.sharing == "readonly"
         publish = m.NodePublishVolume(
             info.volume_id, context, staging, target, capability, readonly, volume.secrets, info.volume_context
         )
-        await _in_thread(lambda: os.makedirs(on_host(plugin, PUBLISHED), exist_ok=True))
+        await _in_thread(partial(_make_directories, plugin, PUBLISHED))
         await _call(plugin, "Node/NodePublishVolume", publish, m.Empty)
         return await _in_thread(partial(_mounted, plugin, target))
 
@@ -132,7 +133,7 @@ class CsiStorage:
         if staging := await _staging_path(plugin, volume):
             await _undo(plugin, "Node/NodeUnstageVolume", m.VolumeAtPath(key, staging))
             with contextlib.suppress(PortError):  # The plugin may have removed it.
-                await _in_thread(lambda: os.rmdir(on_host(plugin, staging)))
+                await _in_thread(partial(_remove_directory, plugin, staging))
 
 
 async def _call(plugin: Plugin, method: str, request: Message, answer: type[M]) -> M:
@@ -177,9 +178,37 @@ async def _in_thread(work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
 
 
+def _make_directories(plugin: Plugin, path: str) -> None:
+    parent, name = os.path.split(path)
+    if name:
+        _make_directories(plugin, parent)
+        with opened_on_host(plugin, parent) as directory, contextlib.suppress(FileExistsError):
+            os.mkdir(name, dir_fd=directory)
+
+
+def _remove_directory(plugin: Plugin, path: str) -> None:
+    parent, name = os.path.split(path)
+    with opened_on_host(plugin, parent) as directory:
+        os.rmdir(name, dir_fd=directory)
+
+
 def _mounted(plugin: Plugin, target: str) -> MountedVolume:
-    path = on_host(plugin, target)
-    if os.path.basename(path) != os.path.basename(target) or not is_mount_point(path):
-        words = f"the host sees no mount at {target}: the plugin's propagatedMount must be {PUBLISHED}"
-        raise PortError("NodePublishVolume", f"NodePublishVolume: {words}")
-    return MountedVolume(path, is_device=stat.S_ISBLK(os.stat(path).st_mode))
+    """Return the host's path of a published volume. The plugin cannot replace a mount point by a link, unless it may
+    unmount, and then it has all of root's rights anyway."""
+    parent, name = os.path.split(target)
+    with opened_on_host(plugin, parent) as directory:
+        if not _has_mount(directory, name):
+            words = f"the host sees no mount at {target}: the plugin's propagatedMount must be {PUBLISHED}"
+            raise PortError("NodePublishVolume", f"NodePublishVolume: {words}")
+        is_device = stat.S_ISBLK(os.lstat(name, dir_fd=directory).st_mode)
+        return MountedVolume(f"{os.readlink(f'/proc/self/fd/{directory}')}/{name}", is_device=is_device)
+
+
+def _has_mount(directory: int, name: str) -> bool:
+    try:
+        os.close(
+            kernel.openat2(directory, os.fsencode(name), os.O_PATH | os.O_NOFOLLOW, resolve=kernel.RESOLVE_NO_XDEV)
+        )
+    except OSError as error:
+        return error.errno == errno.EXDEV
+    return False

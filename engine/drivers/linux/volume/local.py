@@ -81,7 +81,7 @@ class LocalVolumes:
         if request is not None:
             async with self._lock(name):
                 await trio.to_thread.run_sync(
-                    partial(_mount_once, request, data), limiter=self._limiter, abandon_on_cancel=True
+                    partial(mount_once, request, data), limiter=self._limiter, abandon_on_cancel=True
                 )
         return data
 
@@ -259,7 +259,8 @@ def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_
             os.chown(path, uid, gid)
 
 
-def _mount_once(request: MountRequest, target: str) -> None:
+def mount_once(request: MountRequest, target: str) -> None:
+    """Mount, unless something is mounted on the target already. Blocking. Raises PortError."""
     if is_mount_point(target):
         return
     try:

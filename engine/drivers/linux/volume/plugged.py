@@ -6,9 +6,12 @@ engine. A marker beside `_data` is written before `Mount`, so that `Unmount` fol
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import hashlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -16,10 +19,12 @@ import trio
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume_drivers import PLUGIN
+from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
+from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point, mount_once
+from engine.drivers.linux.volume.options import mount_request
 from engine.drivers.ports.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
 from engine.errors import Fault, PortError
 
@@ -64,10 +69,9 @@ class PluggedVolumes(LocalVolumes):
                 if not asked_before:  # Plugins count mounts: an `Unmount` would take another user's.
                     self._marker(name).unlink(missing_ok=True)
                 raise
-            source = await trio.to_thread.run_sync(
-                on_host, plugin, answer.mountpoint, limiter=self._limiter, abandon_on_cancel=True
-            )
-            return await super().mount(name, _bind(source))
+            bind = partial(_bind_mountpoint, plugin, answer.mountpoint, data)
+            await trio.to_thread.run_sync(bind, limiter=self._limiter, abandon_on_cancel=True)
+            return data
 
     async def unmount(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
@@ -97,13 +101,47 @@ def _bind(source: str) -> dict[str, str]:
     return {"type": "none", "device": source, "o": "rbind,rprivate"}
 
 
-def on_host(plugin: Plugin, path: str) -> str:
-    """Translate a plugin's path. That of a managed plugin must stay in its own folders. Blocking."""
-    if path.startswith("/") and path.isprintable():
-        for inside, outside in plugin.folders or (("/", "/"),):
-            if Path(path).is_relative_to(inside):
-                found = os.path.realpath(outside / Path(path).relative_to(inside))
-                if Path(found).is_relative_to(os.path.realpath(outside)):
-                    return found
-                break
-    raise PortError("mount volume", f"plugin {plugin.name}: invalid mountpoint {path[:200]!r}")
+def _bind_mountpoint(plugin: Plugin, path: str, data: str) -> None:
+    with opened_on_host(plugin, path) as source:
+        request = mount_request(_bind(f"/proc/self/fd/{source}"))
+        assert request is not None, "a bind has a device"
+        mount_once(request, data)
+
+
+@contextlib.contextmanager
+def opened_on_host(plugin: Plugin, path: str) -> Iterator[int]:
+    """Open a path that a plugin named. Blocking.
+
+    The path of a managed plugin is resolved inside its own folders. Callers use the descriptor, because the plugin can
+    replace any name there by a symbolic link at any time.
+
+    Yields:
+        An O_PATH descriptor.
+    Raises:
+        PortError: The path does not exist, or leads out of the plugin's folders.
+    """
+    try:
+        fd = _open_in_folders(plugin, path)
+    except OSError as error:
+        message = f"plugin {plugin.name}: invalid mountpoint {path[:200]!r}: {os.strerror(error.errno or 0).lower()}"
+        raise PortError("mount volume", message, errno=error.errno or 0) from error
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _open_in_folders(plugin: Plugin, path: str) -> int:
+    if not (path.startswith("/") and path.isprintable()):
+        raise OSError(errno.EINVAL, "not an absolute path")
+    if not plugin.folders:
+        return os.open(path, os.O_PATH | os.O_CLOEXEC)
+    for inside, outside in plugin.folders:
+        if Path(path).is_relative_to(inside):
+            folder = os.open(outside, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                relative = os.fsencode(Path(path).relative_to(inside))
+                return kernel.openat2(folder, relative, os.O_PATH, resolve=kernel.RESOLVE_BENEATH)
+            finally:
+                os.close(folder)
+    raise OSError(errno.ENOENT, "not in a folder of the plugin")
