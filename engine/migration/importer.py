@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,9 @@ from pathlib import Path
 import httpx
 
 from engine.config.daemon import ConfigError
+from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.confined import confined
+from engine.drivers.linux.storage.copying import Copy, copy_over
 from engine.migration.docker_root import UNREADABLE, DockerRoot, Document, container_body
 from engine.printable import printable
 
@@ -87,8 +89,8 @@ class _Import:
         if copies := plain and not os.listdir(data) and not users.json():
             staged = data.with_name("importing")
             shutil.rmtree(staged, ignore_errors=True)
+            staged.mkdir()
             _copy(source, staged)
-            _run("sync", "-f", staged)
             staged.rename(data)
         self._unfinished_volumes.remove(body["Name"])
         return IMPORTED if copies or not existed else EXISTS
@@ -118,8 +120,8 @@ class _Import:
         folder = Path(self._get("/info")["DockerRootDir"], "containers", made["Id"])
         for log in (self._root.path / "containers" / kept["ID"]).glob("*-json.log*"):
             folder.mkdir(0o710, parents=True, exist_ok=True)
-            _copy(log, folder / log.name.replace(kept["ID"], made["Id"]))
-        _run("sync", "-f", made["GraphDriver"]["Data"]["UpperDir"])
+            shutil.copy2(log, folder / log.name.replace(kept["ID"], made["Id"]), follow_symlinks=False)
+        kernel.syncfs(made["GraphDriver"]["Data"]["UpperDir"])
         _checked(self._client.post(f"/containers/{staged}/rename", params={"name": name}))
         return IMPORTED
 
@@ -138,11 +140,13 @@ def _checked(response: httpx.Response) -> Document:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy with owners, links, holes and extended attributes, and so with the whiteouts of an overlay."""
-    _run("cp", "-aT", "--preserve=xattr", "--reflink=auto", "--remove-destination", "--", source, target)
-
-
-def _run(*command: str | Path) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise OSError(done.stderr.partition("\n")[0])
+    """Copy with owners, links, holes and extended attributes, and so with the whiteouts of an overlay. A container that
+    still runs under live-restore may change the source meanwhile."""
+    with confined(str(source)) as mount:
+        source_fd, target_fd = (os.open(path, os.O_RDONLY | os.O_DIRECTORY) for path in (mount, target))
+        try:
+            copy_over(source_fd, target_fd, Copy(is_layer=True))
+        finally:
+            os.close(source_fd)
+            os.close(target_fd)
+    kernel.syncfs(target)

@@ -11,8 +11,9 @@ import os
 import stat
 from collections.abc import Callable, Iterator
 
+from engine.drivers.linux.storage.unpack import remove_tree
 from engine.drivers.linux.storage.worker import shifted
-from engine.drivers.linux.storage.xattrs import is_private
+from engine.drivers.linux.storage.xattrs import OVERLAY_PREFIX, is_private
 
 _COPY_BYTES = 1 << 26
 _SMALL_BYTES = 32 << 10
@@ -21,9 +22,13 @@ _SMALL_BYTES = 32 << 10
 
 class Copy:
     """links: where files with several names were copied to, by inode. id_map: changes the owners of the copy; None
-    keeps them. mount: the target's path from `confined`, in which the kernel gives paths from its top."""
+    keeps them. mount: the target's path from `confined`, in which the kernel gives paths from its top.
+    is_layer: also copy the overlay's own xattrs, which mark opaque directories."""
 
-    def __init__(self, id_map: dict[str, list[tuple[int, int, int]]] | None = None, mount: str = "") -> None:
+    def __init__(
+        self, id_map: dict[str, list[tuple[int, int, int]]] | None = None, mount: str = "", *, is_layer: bool = False
+    ) -> None:
+        self.is_layer = is_layer
         self.mount = mount
         self.links: dict[tuple[int, int], str] = {}
         self._id_map = id_map
@@ -61,6 +66,23 @@ def copy_entries(source: int, target: int, copy: Copy) -> None:
 def copy_directory_attributes(source: int, target: int, copy: Copy) -> None:
     """Give one open directory the owner, mode, xattrs and times of another."""
     _copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", os.fstat(source), copy, follow=True)
+
+
+def copy_over(source: int, target: int, copy: Copy) -> None:
+    """Like `copy_directory`, into a directory that has entries. They are replaced; directories are merged."""
+    for name in sorted(os.listdir(source)):
+        status = os.stat(name, dir_fd=source, follow_symlinks=False)
+        with contextlib.suppress(FileNotFoundError):
+            if not stat.S_ISDIR(os.lstat(name, dir_fd=target).st_mode):
+                os.unlink(name, dir_fd=target)
+            elif stat.S_ISDIR(status.st_mode):
+                with _both(source, target, name) as (source_child, target_child):
+                    copy_over(source_child, target_child, copy)
+                continue
+            else:
+                remove_tree(target, os.fsencode(name))
+        _copy_tree(source, target, name, status, copy)
+    copy_directory_attributes(source, target, copy)
 
 
 def _copy_missing(source: int, target: int, copy: Copy) -> None:
@@ -129,7 +151,8 @@ def copy_content(
     mode: int = 0o600,
 ) -> None:
     """Copy the content of a regular file to a new file in another directory. finish: gets the fds of both."""
-    reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=source)
+    # Non-blocking, because a container may have replaced the file by a FIFO.
+    reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=source)
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         writer = os.open(name if new_name is None else new_name, flags, mode, dir_fd=target)
@@ -177,14 +200,14 @@ def _copy_attributes(source: str, target: str, found: os.stat_result, copy: Copy
     os.chown(target, *copy.owner(found), follow_symlinks=follow)
     if not stat.S_ISLNK(found.st_mode):
         os.chmod(target, stat.S_IMODE(found.st_mode))
-    copy_xattrs(source, target, follow=follow)
+    copy_xattrs(source, target, follow=follow, with_overlay=copy.is_layer)
     os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns), follow_symlinks=follow)
 
 
-def copy_xattrs(source: str | int, target: str | int, *, follow: bool) -> None:
-    """Copy all xattrs except those of the overlay and of the engine."""
+def copy_xattrs(source: str | int, target: str | int, *, follow: bool, with_overlay: bool = False) -> None:
+    """Copy all xattrs except those of the engine, and by default those of the overlay."""
     for name in os.listxattr(source, follow_symlinks=follow):
-        if not is_private(name):
+        if not is_private(name) or (with_overlay and os.fsencode(name).startswith(OVERLAY_PREFIX)):
             try:
                 os.setxattr(target, name, os.getxattr(source, name, follow_symlinks=follow), follow_symlinks=follow)
             except OSError as error:

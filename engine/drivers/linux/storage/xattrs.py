@@ -9,12 +9,13 @@ _PROC_USER_INIT_INO = 0xEFFFFFFD
 UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != _PROC_USER_INIT_INO
 """As in the supervisor's kernel.py, which workers do not load."""
 _SPACE = b"user." if UNPRIVILEGED else b"trusted."
-OPAQUE_XATTR = _SPACE + b"overlay.opaque"
-REDIRECT_XATTR = _SPACE + b"overlay.redirect"
+OVERLAY_PREFIX = _SPACE + b"overlay."
+OPAQUE_XATTR = OVERLAY_PREFIX + b"opaque"
+REDIRECT_XATTR = OVERLAY_PREFIX + b"redirect"
 DIGEST_XATTR = _SPACE + b"ishmael.sha256"
 """The SHA-256 of a file that a client sent, stored when it was received. It is used only for a part that was received
 as a whole, because a copy elsewhere may have changed."""
-_PRIVATE = (_SPACE + b"overlay.", _SPACE + b"ishmael.", b"security.selinux")
+_PRIVATE = (OVERLAY_PREFIX, _SPACE + b"ishmael.", b"security.selinux")
 
 
 def is_private(name: str | bytes) -> bool:
