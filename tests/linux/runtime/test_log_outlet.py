@@ -26,6 +26,7 @@ from engine.drivers.linux.runtime.supervisor.logs.journald import send_as_file
 from engine.drivers.linux.runtime.supervisor.logs.outlet import Outlet
 from engine.drivers.linux.runtime.supervisor.logs.spool import Spool
 from engine.drivers.linux.runtime.supervisor.loop import Loop
+from tests.peers.test_floods import key_updates
 from tests.peers.test_handshakes import showing, slow_certificate
 from tests.support.log_servers import certificate
 
@@ -357,3 +358,30 @@ def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, 
     turn_until(loop, lambda: done)
     thread.join()
     assert received == [b"".join(b"%d\n" % number for number in range(50_000))]
+
+
+def test_key_updates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, tmp_path: Path) -> None:
+    """Such records have no data, so OpenSSL would read them in one call for as long as they come."""
+    hostile = showing(tmp_path, "", ssl.PROTOCOL_TLS_SERVER)
+    hostile.keylog_filename = str(keys := tmp_path / "keys")
+    hostile.num_tickets = 0
+
+    def flood() -> None:
+        with hostile.wrap_socket(listening.accept(), server_side=True) as connection:
+            [line] = [line for line in keys.read_text().splitlines() if line.startswith("SERVER_TRAFFIC_SECRET_0")]
+            records = key_updates(bytes.fromhex(line.split()[2]), 30_000)
+            with socket.socket(fileno=connection.detach()) as raw, contextlib.suppress(OSError):
+                raw.setblocking(True)
+                raw.sendall(records)
+                raw.recv(100)
+
+    thread = threading.Thread(target=flood)
+    thread.start()
+    to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
+    way = outlet(loop, {**to, "tls": {**to["tls"], "verify": False}}, **ONCE)
+    way.give([b"line"])
+    turn_until(loop, lambda: way._sock)
+    began_s = time.thread_time()
+    turn_until(loop, lambda: way._sock is None)
+    assert time.thread_time() - began_s < 0.15
+    thread.join()

@@ -114,12 +114,12 @@ def _remote(server: LogPlan) -> tuple[str, tuple[int, ...]]:
 def part(loop: Loop, sock: Any) -> None:
     """Shut the connection down, and close it when the other side has closed it, or after PART_S."""
     fd = sock.fileno()
-    for say in (getattr(sock, "unwrap", None), lambda: sock.shutdown(socket.SHUT_WR)):
-        try:
-            if say is not None:
-                say()  # unwrap sends TLS's closing alert, without waiting for the reply
-        except (OSError, ValueError):
-            continue
+    if hasattr(sock, "unwrap"):
+        sock = sock.unwrap()
+    try:  # noqa: SIM105 - the supervisor does without contextlib
+        sock.shutdown(socket.SHUT_WR)
+    except OSError:
+        pass  # it is broken already, which the next read reports
 
     def close() -> None:
         loop.forget(sock)
@@ -128,8 +128,8 @@ def part(loop: Loop, sock: Any) -> None:
 
     def heard(events: int) -> None:
         try:
-            while sock.recv(4096):
-                pass
+            if sock.recv(65536):  # only once: the server may send without end
+                return
         except BlockingIOError:
             return
         except OSError:

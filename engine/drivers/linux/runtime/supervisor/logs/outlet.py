@@ -183,7 +183,7 @@ class Outlet:
                         self._sent()
                 break
             except OSError as error:
-                if _is_wait(error):
+                if isinstance(error, BlockingIOError):
                     break
                 if not self._datagrams or not self._skipped(sock, error):
                     self._broken(error)
@@ -253,7 +253,7 @@ class Outlet:
         else:
             self._connected(sock, "")
 
-    def _connected(self, sock: socket.socket | None, complaint: str) -> None:
+    def _connected(self, sock: Any, complaint: str) -> None:
         self._connecting = False
         if self._ended:
             if sock is not None:
@@ -275,7 +275,7 @@ class Outlet:
                 if events & HANGUP:
                     raise ConnectionResetError(errno.ECONNRESET, "gone")
         except OSError as error:
-            if not _is_wait(error):
+            if not isinstance(error, BlockingIOError):
                 self._broken(error)
                 return
         self._failures = 0
@@ -385,7 +385,3 @@ class Outlet:
         name = server.get("name") or f"{server['network']}://{place}"
         sys.stderr.write(f"log server {name}: {what}\n")
         sys.stderr.flush()
-
-
-def _is_wait(error: OSError) -> bool:
-    return isinstance(error, BlockingIOError) or type(error).__name__ in ("SSLWantReadError", "SSLWantWriteError")

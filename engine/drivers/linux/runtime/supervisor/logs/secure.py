@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 
     from ..loop import Loop
     from ..plans import LogPlan
+    from .tls_connection import TlsConnection
 
-    Done = Callable[[socket.socket | None, str], None]
-    """Called in the loop with a non-blocking socket with TLS and "", or with None and the reason."""
+    Done = Callable[[TlsConnection | None, str], None]
+    """Called in the loop with the connection and "", or with None and the reason."""
 
 HANDSHAKE_S = 10.0
 _turns: dict[str, _thread.LockType] = {}
@@ -62,18 +63,18 @@ class _Handshake:
         self._loop, self._sock, self._tls, self._done = loop, sock, tls, done
         self._turn = _turns.setdefault(tls["name"], _thread.allocate_lock())
         self._deadline = time.monotonic() + HANDSHAKE_S
-        self._outcome: tuple[socket.socket | None, str] = None, "the handshake has failed"
+        self._outcome: tuple[TlsConnection | None, str] = None, "the handshake has failed"
 
     def begin(self) -> None:
         """Raises OSError, RuntimeError. The sockets are then closed with this object."""
-        self._twin = self._sock.dup()  # TLS takes the original over
+        self._twin = self._sock.dup()  # the thread may close the original at any time
         self._ours, self._theirs = socket.socketpair()  # the thread closes its end when it has finished
         _thread.start_new_thread(self._work, ())
         self._loop.watch(self._ours.fileno(), self._end)
         self._loop.after(HANDSHAKE_S, self, self._cut)
 
     def _cut(self) -> None:
-        """OpenSSL does not return while a server sends messages that it ignores."""
+        """Wake the thread, whose time is over."""
         try:
             self._twin.shutdown(socket.SHUT_RDWR)
         except OSError:
@@ -89,36 +90,31 @@ class _Handshake:
     # ---- in the thread
 
     def _work(self) -> None:
-        sock = self._sock
         try:
-            sock = context(self._tls).wrap_socket(
-                sock, server_hostname=self._tls["name"], do_handshake_on_connect=False
-            )
+            from .tls_connection import TlsConnection
+
+            connection = TlsConnection(self._sock, context(self._tls), self._tls["name"])
             waiting = select.poll()
-            while events := self._step(sock):
-                waiting.register(sock, events)
+            while events := self._step(connection):
+                waiting.register(connection, events)
                 waiting.poll()
-            self._outcome = sock, ""
+            self._outcome = connection, ""
         except (OSError, ValueError) as error:
             self._outcome = None, str(error) if time.monotonic() < self._deadline else "the handshake timed out"
         finally:
             if self._outcome[0] is None:
-                sock.close()
+                self._sock.close()
             self._theirs.close()
 
-    def _step(self, sock: ssl.SSLSocket) -> int:
+    def _step(self, connection: TlsConnection) -> int:
         """Return the events to wait for; 0 if the handshake is complete. Raises OSError."""
-        import ssl
-
         left_s = self._deadline - time.monotonic()
         if left_s <= 0 or not self._turn.acquire(timeout=left_s):
             raise TimeoutError
         try:
-            sock.do_handshake()
-        except ssl.SSLWantReadError:
-            return select.POLLIN
-        except ssl.SSLWantWriteError:
-            return select.POLLOUT
+            connection.do_handshake()
+        except BlockingIOError:
+            return select.POLLOUT if connection.wants_write else select.POLLIN
         finally:
             self._turn.release()
         return 0
