@@ -294,7 +294,7 @@ def _drivers(
     )
     registry = RegistryClient(_registry_policy(config))
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver)
-    networking = _networking(config, id_map, read_only=read_only)
+    networking = _networking(config, id_map, runtime, read_only=read_only)
     plugins, engine_id = HostPlugins(config.plugin_dirs), roots.engine_id(config.data_root, SystemEntropy())
     volumes = PluggedVolumes(storage.places, storage.workers, id_map, plugins, engine_id)
 
@@ -367,7 +367,9 @@ def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:
     return RemoteNetworks(plugins)
 
 
-def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) -> LinuxNetworking:
+def _networking(
+    config: DaemonConfig, id_map: IdMap | None, runtime: LinuxRuntime, *, read_only: bool
+) -> LinuxNetworking:
     return LinuxNetworking(
         Path(config.exec_root),
         NetworkingOptions(
@@ -386,6 +388,7 @@ def _networking(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool) 
         ),
         NETWORK_DRIVERS,
         _uplink(config),
+        confirm_pid=runtime.confirm,
     )
 
 

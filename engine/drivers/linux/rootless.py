@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import select
 import shutil
 import socket
 import struct
@@ -67,6 +68,12 @@ def _move_to_user_manager(command: list[str]) -> None:
         os.execve(program, [program, "--user", "--scope", "--quiet", "--collect", *command], environment)  # noqa: S606
 
 
+def _is_closed_by_peer(sock: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(sock, select.POLLHUP)
+    return bool(poll.poll(0))
+
+
 def _join_supervisor(exec_root: str) -> bool:
     """Return False if no supervisor runs."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
@@ -75,7 +82,10 @@ def _join_supervisor(exec_root: str) -> bool:
             sock.connect(f"{exec_root}/supervisor.sock")
             pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             here = os.getcwd()
-            kernel.setns(kernel.pidfd_open(pid), _NAMESPACES)
+            with open(kernel.pidfd_open(pid), "rb", buffering=0) as pidfd:
+                if _is_closed_by_peer(sock):  # then the pid may have been another process's
+                    return False
+                kernel.setns(pidfd.fileno(), _NAMESPACES)
         except (FileNotFoundError, ConnectionRefusedError, ProcessLookupError):
             return False
         except OSError as error:

@@ -79,6 +79,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     path of the host. Only the native runtime supports it, and a mount serves one start."""
     checkpoint: str = ""
     """The folder from which an OCI runtime restores the processes, or ""."""
+    namespace_owners: Mapping[int, str] = {}
+    """The ids of the containers that `spec` names by `/proc/PID`, by that pid. The start fails if one of them has
+    ended, because its pid may belong to another process by now."""
 
 
 class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,6 +91,8 @@ class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
     container_id: str
     process: Mapping[str, Any]
     stdio: Stdio
+    container_pid: int = 0
+    """The pid through which the user of `process` was looked up; 0 if none. The exec fails if that run has ended."""
 
 
 class Exit(msgspec.Struct, frozen=True, kw_only=True):

@@ -107,6 +107,7 @@ class StepProcesses:
         self._waiting[run.step_id] = trio.Event()
         try:
             remapped = oci.is_remapped(run.host, self._host_profile.traits)
+            namespace_owners = self._namespace_owners(run.network)
             sandbox = self.networks.sandbox(ContainerID(run.step_id), run.network, run.hostname, remapped=remapped)
             async with sandbox as (netns_fd, path, endpoints):
                 spec = await self._spec(run, endpoints, path)
@@ -118,6 +119,7 @@ class StepProcesses:
                     stdio=Stdio(open_stdin=run.talk is not None, stdin_once=run.talk is not None),
                     log=LogSpec(driver="none"),
                     netns_fd=netns_fd,
+                    namespace_owners=namespace_owners,
                     sources_fd=run.sources_fd,
                 )
                 return await run_attached(
@@ -172,6 +174,12 @@ class StepProcesses:
             self._later(key, work)
 
     # -- around the process --------------------------------------------------------------------------------------------
+
+    def _namespace_owners(self, network_mode: str) -> dict[int, str]:
+        if not network_mode.startswith("container:"):
+            return {}
+        owner = self._context.views.containers.find(network_mode.removeprefix("container:"))
+        return {owner.pid: owner.container_id}
 
     async def _spec(self, run: Run, endpoints: tuple[Endpoint, ...], netns_path: str) -> dict[str, Any]:
         folder = await self._ports.folders.write(ContainerID(run.step_id), self._etc(run, endpoints))

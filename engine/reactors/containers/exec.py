@@ -177,6 +177,7 @@ class ExecReactor:
         return ExecLaunch(
             exec_id=state.exec_id,
             container_id=state.container_id,
+            container_pid=container.pid,
             process=process,
             stdio=Stdio(
                 tty=spec.tty,

@@ -223,7 +223,9 @@ class HealthReactor:
     async def _execute(self, state: ContainerState, exec_id: str, output: bytearray) -> int:
         """Run the probe to its end, and write its output to `output`."""
         process = await self._processes.of_exec(state, ExecSpec(), probe_command(state), ())
-        launch = ExecLaunch(exec_id=exec_id, container_id=state.container_id, process=process, stdio=Stdio())
+        launch = ExecLaunch(
+            exec_id=exec_id, container_id=state.container_id, container_pid=state.pid, process=process, stdio=Stdio()
+        )
 
         async def run() -> int:
             began = trio.current_time()

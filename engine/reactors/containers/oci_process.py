@@ -169,6 +169,11 @@ class Processes:
         check_donor(state, donor, kind)
         return donor
 
+    def namespace_owners(self, state: ContainerState) -> dict[int, str]:
+        """Return the ids of the containers whose namespaces are shared, by their pids. Raises Rejected like `donor`."""
+        owners = (self.donor(state, kind) for kind in (Kind.NETWORK, Kind.PID, Kind.IPC))
+        return {owner.pid: owner.container_id for owner in owners if owner is not None}
+
     def _shared(self, state: ContainerState, sandboxing: Sandboxing) -> oci.Shared:
         pids, ipc = self.donor(state, Kind.PID), self.donor(state, Kind.IPC)
         # To share one of these namespaces, the containers must also share the user namespace to which it belongs.

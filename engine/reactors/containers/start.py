@@ -251,6 +251,7 @@ class Starts:
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )
         mounts = await self._sources(state, rootfs)
+        namespace_owners = self._processes.namespace_owners(state)  # before any of their pids is used
         sandboxing = await self._open(state, joined=bool(planned))
         try:
             plugged = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
@@ -278,6 +279,7 @@ class Starts:
                 ),
                 runtime=runtime,
                 netns_fd=sandboxing.netns_fd,
+                namespace_owners=namespace_owners,
                 checkpoint=state.restored_from
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )

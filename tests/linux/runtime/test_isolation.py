@@ -12,7 +12,9 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.config import ContainerConfig, HostConfig, Ulimit
 from engine.aggregates.values.mounts import MountPoint
-from engine.drivers.ports.runtime import Launch
+from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.ports.runtime import ExecLaunch, Launch, Stdio
+from engine.errors import PortError
 from engine.oci import spec as oci
 from tests.support.containers import RuntimeFixture, logged
 
@@ -229,6 +231,25 @@ async def test_namespaces_of_another_container_are_joined(port: RuntimeFixture) 
         "shared",
         os.readlink(f"/proc/{pid}/ns/net"),
     ]
+
+
+async def test_a_pid_that_is_no_longer_the_containers_is_refused(port: RuntimeFixture) -> None:
+    """As if the container had ended, and its pid had gone to a process of the host or to another container."""
+    first, pid = await donor(port)
+    for reused_pid, owner in ((os.getpid(), first.container_id), (pid, "e" * 64)):
+        launch = port.launch("true", shared=oci.Shared(network=f"/proc/{reused_pid}/ns/net"))
+        with pytest.raises(PortError, match=f"container {owner} is not running"):
+            await port.runtime.start(replace(launch, namespace_owners={reused_pid: owner}))
+        networking = LinuxNetworking(confirm_pid=port.runtime.confirm)
+        with pytest.raises(PortError, match="the container is not running"):
+            await networking.sandboxes.enter(owner, reused_pid)
+    os.close(await networking.sandboxes.enter(first.container_id, pid))
+    process = first.spec["process"]
+    stale = ExecLaunch(
+        exec_id="e" * 64, container_id=first.container_id, process=process, stdio=Stdio(), container_pid=1
+    )
+    with pytest.raises(PortError, match="is not running"):
+        await port.runtime.execute(stale)
 
 
 async def test_with_the_hosts_pids_everything_of_the_container_ends_with_its_first_process(

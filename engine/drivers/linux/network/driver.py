@@ -12,7 +12,7 @@ from engine.drivers.linux.network.inspector import LinuxNetworkInspector
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.networks import LinuxNetworks
 from engine.drivers.linux.network.resolver import LinuxResolver
-from engine.drivers.linux.network.sandboxes import LinuxSandboxes
+from engine.drivers.linux.network.sandboxes import ConfirmPid, LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel, NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 
@@ -33,11 +33,12 @@ class LinuxNetworking:
         options: NetworkingOptions = _DEFAULTS,
         drivers: Sequence[LinkDriver] = NETWORK_DRIVERS,
         uplink: Uplink | None = None,
+        confirm_pid: ConfirmPid | None = None,
     ) -> None:
         self._kernel = Kernel(options, drivers, uplink)
         self.networks = LinuxNetworks(self._kernel)
-        self.sandboxes = LinuxSandboxes(self._kernel)
         self.resolver = LinuxResolver(self._kernel, exec_root)
+        self.sandboxes = LinuxSandboxes(self._kernel, confirm_pid)
         self.inspector = LinuxNetworkInspector(self._kernel, self.networks, self.sandboxes)
 
     def overlays(self) -> Overlays:

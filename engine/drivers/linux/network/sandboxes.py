@@ -12,7 +12,7 @@ import contextlib
 import errno
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -46,6 +46,9 @@ from engine.drivers.linux.network.userland_proxy import Relays
 from engine.drivers.ports.network import Join
 from engine.errors import Fault, PortError
 
+ConfirmPid = Callable[[ContainerID, int], Awaitable[None]]
+"""Raises PortError with ESRCH unless the pid still belongs to the container."""
+
 
 class _Held:
     """The engine's resources for one joined endpoint. netns_fd: for a link without an end on the host, its
@@ -68,9 +71,14 @@ class _Held:
 
 
 class LinuxSandboxes:
-    """The `Sandboxes` port."""
+    """The `Sandboxes` port.
 
-    def __init__(self, kernel: Kernel) -> None:
+    Args:
+        confirm_pid: None if the caller itself keeps pids from being used again, as the parent of the processes.
+    """
+
+    def __init__(self, kernel: Kernel, confirm_pid: ConfirmPid | None = None) -> None:
+        self._confirm_pid = confirm_pid
         self._kernel = kernel
         self._relays = Relays(kernel.socket_to_containers)
         self._opened: dict[ContainerID, ReadySandbox] = {}
@@ -112,9 +120,18 @@ class LinuxSandboxes:
     async def enter(self, container_id: ContainerID, pid: int) -> int:
         """Return the fd of the namespace of a running container's first process; the caller closes it."""
         try:
-            return os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+            netns_fd = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
             raise _not_running(error) from error
+        try:
+            if self._confirm_pid is not None:
+                await self._confirm_pid(container_id, pid)
+        except BaseException as error:
+            os.close(netns_fd)
+            if isinstance(error, PortError) and error.errno == errno.ESRCH:
+                raise _not_running(error) from error
+            raise
+        return netns_fd
 
     def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
         """The path leads to a descriptor of the engine, so that a crash leaves no mount."""
@@ -526,7 +543,7 @@ def _attachment_failed(join: Join, error: OSError) -> PortError:
     return PortError("join", f"failed to set up container networking: {words}", errno=number)
 
 
-def _not_running(error: OSError) -> PortError:
+def _not_running(error: OSError | PortError) -> PortError:
     return PortError("network", "the container is not running", errno=error.errno or 0)
 
 

@@ -340,6 +340,15 @@ class LinuxRuntime:
         """Return the path of a container's cgroup below every root."""
         return self._groups.path(container_id)
 
+    async def confirm(self, container_id: str, pid: int) -> None:
+        """Check that a pid still belongs to a container. If so, what was opened below `/proc/PID` before this call is
+        the container's.
+
+        Raises:
+            PortError: The container's process has ended.
+        """
+        await self._ask("confirm", container_id=container_id, pid=pid)
+
     def pid_of(self, container_id: str) -> int:
         """Return the pid of a container's first process; 0 if it does not run."""
         return next((pid for key, pid in self._running.items() if key[0] == container_id and not key[2]), 0)

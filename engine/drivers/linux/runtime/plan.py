@@ -97,6 +97,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "container_id": launch.container_id,
         "exec_id": "",
         "run": launch.run,
+        "namespace_owners": dict(launch.namespace_owners),
         "clone_flags": new,
         "joins": [
             (joined, NAMESPACES[kind])
@@ -156,6 +157,7 @@ def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDriv
     return {
         "container_id": launch.container_id,
         "run": launch.run,
+        "namespace_owners": dict(launch.namespace_owners),
         "runtime": shutil.which(binary) or binary,
         "runtime_flags": [*arguments, *(["--systemd-cgroup"] if scope_of(text) else [])],
         "config": msgspec.json.encode(config),
@@ -184,6 +186,7 @@ def exec_plan(launch: ExecLaunch) -> ExecPlan:
         "container_id": launch.container_id,
         "exec_id": launch.exec_id,
         "run": 0,
+        "container_pid": launch.container_pid,
         "document": msgspec.json.encode({**launch.process, "terminal": launch.stdio.tty}),
         "keyring": keyring(launch.container_id),
         "oom_score_adj": launch.process.get("oomScoreAdj"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 import time
 from itertools import groupby
 
@@ -177,9 +178,20 @@ def _kill_listed(directory: str) -> None:
             continue
         for pid in pids:
             try:
-                os.kill(pid, 9)
-            except ProcessLookupError:
-                continue
+                _kill_member(pid, os.path.basename(directory))
+            except OSError:
+                continue  # it has ended
+
+
+def _kill_member(pid: int, cgroup_name: str) -> None:
+    """The pid may have been used again since it was listed. So the process is checked after its pidfd is open."""
+    pidfd = os.pidfd_open(pid)
+    try:
+        with open(f"/proc/{pid}/cgroup", "rb") as cgroups:
+            if os.fsencode(f"/{cgroup_name}") in cgroups.read():
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    finally:
+        os.close(pidfd)
 
 
 def remove(group: GroupPlan) -> bool:

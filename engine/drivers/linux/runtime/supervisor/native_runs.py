@@ -87,6 +87,7 @@ class NativeRuns:
                 plan["gate"] = process.hold(os.dup(plan["gate"]))
             if "sources" in plan:
                 plan["sources"] = process.hold(os.dup(plan["sources"]))
+            _pin_namespace_owners(process, plan)
             # Joining a pid namespace affects only children of the process; see child.py.
             paths = (*plan["joins"], (plan["pid_namespace"], k.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]
@@ -169,6 +170,22 @@ class NativeRuns:
             second_way()
         else:
             process.second_way = second_way
+
+
+def _pin_namespace_owners(process: Process, plan: ContainerPlan) -> None:
+    """Make the paths that are opened later lead through a descriptor of `/proc/PID`.
+
+    Like a pidfd, it refers to one process, even if that is reaped meanwhile and its pid is used again.
+    """
+    for pid in plan["namespace_owners"]:
+        by_pid = f"/proc/{pid}/"
+        fd = process.hold(os.open(by_pid, os.O_PATH | os.O_CLOEXEC))
+        pinned = f"/proc/{os.getpid()}/fd/{fd}/"
+        for mount in plan["mounts"]:
+            if mount["source"].startswith(by_pid + "root/"):
+                mount["source"] = pinned + mount["source"].removeprefix(by_pid)
+        if (user := plan["user_namespace"]) and user["path"].startswith(by_pid):
+            user["path"] = pinned + user["path"].removeprefix(by_pid)
 
 
 def _traces(capabilities: int) -> bool:

@@ -146,6 +146,7 @@ class ContainerPlan(TypedDict):
     container_id: str
     exec_id: str
     run: int
+    namespace_owners: dict[int, str]
     clone_flags: int
     joins: list[tuple[str, int]]
     keyring: bytes
@@ -180,6 +181,7 @@ class ForeignPlan(TypedDict):
 
     container_id: str
     run: int
+    namespace_owners: dict[int, str]
     runtime: str
     runtime_flags: list[str]
     config: bytes
@@ -207,6 +209,7 @@ class ExecPlan(TypedDict):
     container_id: str
     exec_id: str
     run: int
+    container_pid: int
     document: bytes
     keyring: bytes
     oom_score_adj: int | None

@@ -66,6 +66,17 @@ class ProcessTable:
     def find(self, container_id: str, exec_id: str = "") -> Process | None:
         return self._by_key.get((container_id, exec_id))
 
+    def require_first_processes(self, containers: dict[int, str]) -> None:
+        """Check that each pid still belongs to its container. That stays true until this process reaps it.
+
+        Raises:
+            ProcessLookupError: One does not.
+        """
+        for pid, container_id in containers.items():
+            process = self.find(container_id)
+            if process is None or process.pid != pid:
+                raise ProcessLookupError(3, f"container {container_id} is not running")
+
     def is_traced(self, pids: str) -> bool:
         """Whether any process in this container's pid namespace may trace others."""
         return any(process.traces and process.pids_of == pids for process in self._by_key.values())

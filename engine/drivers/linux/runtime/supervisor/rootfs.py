@@ -371,10 +371,11 @@ def _clone_beneath(base: int, path: bytes, *, recursive: bool) -> int:
 
 def locate(source: bytes) -> tuple[bytes, bytes]:
     """Return the mount namespace of a bind's source (b"" for the own), and its path there. `/proc/<pid>/root/...` is in
-    another container's mount namespace, whose mounts can only be copied from inside it."""
-    parts = source.split(b"/", 4)
-    if len(parts) == 5 and parts[1] == b"proc" and parts[2].isdigit() and parts[3] == b"root":
-        return b"/proc/" + parts[2] + b"/ns/mnt", b"/" + parts[4]
+    another container's mount namespace, whose mounts can only be copied from inside it. `/proc/<pid>/fd/<fd>/root/...`
+    is the same through a descriptor of the container's folder in /proc."""
+    process, is_in_root, path = source.partition(b"/root/")
+    if is_in_root and process.startswith(b"/proc/") and process[6:].replace(b"/fd/", b"", 1).isdigit():
+        return process + b"/ns/mnt", b"/" + path
     return b"", source
 
 

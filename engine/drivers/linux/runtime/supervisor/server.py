@@ -166,8 +166,12 @@ class Supervisor:
             return known.pid if known.started else LATER
         if (container, "", run) in self._table.exits:
             return 0
+        self._table.require_first_processes(plan["namespace_owners"])
         self._native.start(fds, plan).callers.append(caller)
         return LATER
+
+    def _do_confirm(self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, pid: int) -> None:
+        self._table.require_first_processes({pid: container_id})
 
     def _do_hold(self, caller: tuple[Connection, int], fds: list[int]) -> int:
         """Fork a process that does nothing, around which a service manager can create a cgroup. The container's start
@@ -196,6 +200,7 @@ class Supervisor:
             return known.pid if known.started else LATER
         if (container, exec_id, target.run) in self._table.exits:
             return 0
+        self._table.require_first_processes({plan["container_pid"] or target.pid: container})
         if target.bundle is not None:
             self._foreign.execute(caller, target, plan)
         else:
@@ -218,6 +223,7 @@ class Supervisor:
             raise FileExistsError(17, f"container {container} runs already")
         if (container, "", run) in self._table.exits:
             return 0
+        self._table.require_first_processes(plan["namespace_owners"])
         self._foreign.start(caller, fds, plan)
         return LATER
 
