@@ -6,8 +6,8 @@ daemon/internal/filters (ExactMatch, Match, FuzzyMatch, MatchKVList, GetBoolOrDe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from functools import lru_cache
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import msgspec
 
@@ -21,10 +21,34 @@ _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
 _FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
 
 
+class NameMatcher:
+    """The values of one request's filter `name`: words and regular expressions.
+
+    Raises:
+        Rejected: The expressions are too large, or their searches together take too long.
+    """
+
+    def __init__(self, values: Sequence[str]) -> None:
+        self._words = [value for value in values if _PLAIN.fullmatch(value)]
+        sources = [value for value in values if not _PLAIN.fullmatch(value)]
+        self._budget = patterns.SearchBudget()
+        with _as_invalid_name():
+            # Invalid expressions match nothing, as in moby.
+            self._patterns = patterns.all_compiled(sources, skip_invalid=True).values()
+
+    def matches(self, name: str) -> bool:
+        """Return whether any of the values matches a part of the name."""
+        if any(map(name.__contains__, self._words)):
+            return True
+        with _as_invalid_name():
+            return any(self._budget.matches(pattern, name) for pattern in self._patterns)
+
+
 class Filters(msgspec.Struct, frozen=True):
     """The values of each key, in the client's order. A missing key matches everything."""
 
     values: Mapping[str, tuple[str, ...]] = {}
+    names: NameMatcher | None = None
 
     def get(self, key: str) -> tuple[str, ...]:
         return self.values.get(key, ())
@@ -43,10 +67,9 @@ class Filters(msgspec.Struct, frozen=True):
         wanted = self.get(key)
         return not wanted or candidate in wanted
 
-    def match(self, key: str, candidate: str) -> bool:
-        """Whether the candidate equals one of the values, or a value matches any part of it as a regular expression
-        (for names of containers)."""
-        return self.exact(key, candidate) or _matcher(self.get(key))(candidate)
+    def match_name(self, name: str) -> bool:
+        """Whether a value of `name` equals the name, or matches a part of it. Raises as NameMatcher."""
+        return self.exact("name", name) or (self.names is not None and self.names.matches(name))
 
     def prefix(self, key: str, candidate: str) -> bool:
         """Whether the candidate starts with one of the values (for ids, and `event=health_status`)."""
@@ -87,20 +110,15 @@ def parse(text: str) -> Filters:
     filters = Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
     if sum(map(len, filters.values.values())) > VALUES_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {VALUES_MAX} values")
-    _matcher(filters.get("name"))  # refuses now, also if there is no object to match
-    return filters
+    return Filters(filters.values, NameMatcher(filters.get("name"))) if filters.get("name") else filters
 
 
-@lru_cache(maxsize=8)
-def _matcher(values: tuple[str, ...]) -> Callable[[str], bool]:
-    """Return whether any of the values matches a part of a text. Raises Rejected(INVALID) beyond the limits."""
-    words = [value for value in values if _PLAIN.fullmatch(value)]
-    texts = [value for value in values if not _PLAIN.fullmatch(value)]
+@contextmanager
+def _as_invalid_name() -> Iterator[None]:
     try:
-        compiled = patterns.all_compiled(texts, skip_invalid=True).values()  # those match nothing, as in moby
+        yield
     except regexp.PatternTooLargeError as error:
         raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
-    return lambda text: any(map(text.__contains__, words)) or any(pattern.search(text) for pattern in compiled)
 
 
 def _has_label(wanted: str, labels: Mapping[str, str]) -> bool:

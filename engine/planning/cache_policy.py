@@ -147,7 +147,7 @@ Terms = tuple[tuple[str, str, str], ...]
 
 def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
     """Parse filters such as `type==regular,id~=ab`. An entry must match all terms of one filter, if there is any.
-    Raises Rejected(INVALID), also beyond the limits."""
+    Raises Rejected(INVALID), also beyond the limits. So does the returned function, when its searches take too long."""
     if sum(map(len, filters)) > FILTERS_LENGTH_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {FILTERS_LENGTH_MAX} characters")
     parsed = [_terms(text) for text in filters if text]
@@ -158,11 +158,15 @@ def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
         compiled = patterns.all_compiled(texts)
     except ValueError as error:
         raise Rejected(Reason.INVALID, str(error)) from error
+    budget = patterns.SearchBudget()
 
     def fits(record: Record, field: str, operator: str, wanted: str) -> bool:
         value = _FIELDS[field](record)
         if operator == "~=":
-            return compiled[wanted].search(value) is not None
+            try:
+                return budget.matches(compiled[wanted], value)
+            except regexp.PatternTooLargeError as error:
+                raise Rejected(Reason.INVALID, f"invalid filter: {error}") from error
         return (value == wanted) is (operator == "==") if operator else bool(value)
 
     return lambda record: not parsed or any(all(fits(record, *term) for term in terms) for terms in parsed)

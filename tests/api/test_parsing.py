@@ -76,11 +76,11 @@ def test_filters_that_are_none_are_refused(text: str) -> None:
 def test_filters_have_limits() -> None:
     """A thousand plain names or ids are fine. Each regular expression costs a call for each object."""
     names = [f"web-{number}" for number in range(filters.VALUES_MAX)]
-    assert filters.parse(json.dumps({"name": names})).match("name", "/my-web-1000")
+    assert filters.parse(json.dumps({"name": names})).match_name("/my-web-1000")
     with pytest.raises(Rejected, match="more than 1024 values"):
         filters.parse(json.dumps({"name": names, "id": ["a"]}))
-    assert filters.parse(json.dumps({"name": [f"web.{slot}" for slot in range(100)]})).match("name", "web.99.x")
-    assert filters.parse(json.dumps({"name": [r"^[\pL\pN]+$"]})).match("name", "web")
+    assert filters.parse(json.dumps({"name": [f"web.{slot}" for slot in range(100)]})).match_name("web.99.x")
+    assert filters.parse(json.dumps({"name": [r"^[\pL\pN]+$"]})).match_name("web")
     slow = [[90 * "a{0,1000}"], [49 * "a{0,1000}"], [f"{number}{4 * 'a{0,1000}'}" for number in range(99)]]
     for many in ([f"^{name}" for name in names], 32 * [600 * r"\pL"], 100 * [r"\pL{1000}"], 100 * [r"\pL{50}"], *slow):
         began = time.thread_time()
@@ -98,10 +98,10 @@ def test_ranges_of_ports_are_not_counted_out() -> None:
 
 def test_filters_match_as_mobys_do() -> None:
     parsed = filters.parse('{"name":["^/we","other"],"id":["abc"],"dangling":["1"],"bad":["x","y"]}')
-    assert parsed.match("name", "/web")
-    assert parsed.match("name", "/another")
-    assert not parsed.match("name", "/shop")
-    assert parsed.match("absent", "anything")
+    assert parsed.match_name("/web")
+    assert parsed.match_name("/another")
+    assert not parsed.match_name("/shop")
+    assert filters.NO_FILTERS.match_name("anything")
     assert parsed.prefix("id", "abcdef")
     assert not parsed.exact("id", "abcdef")
     assert parsed.boolean("dangling", default=False)
@@ -345,3 +345,9 @@ def test_bad_base64_within_credentials_is_refused() -> None:
 def test_keys_are_those_that_a_plugin_in_go_reads() -> None:
     config = decode_json('{"Uſer": "1000", "Hoﬆname": "x"}'.encode(), ContainerConfig)
     assert (config.user, config.hostname) == ("1000", "")
+
+
+def test_the_searches_of_a_filter_share_one_budget() -> None:
+    parsed = filters.parse(json.dumps({"name": ["a[ab]{1000}c"]}))
+    with pytest.raises(Rejected, match="too large for this much text"):
+        any(parsed.match_name("x" * 200) for _ in range(1000))

@@ -61,3 +61,10 @@ def test_the_default_policy_lets_go_what_is_easily_made_again_first() -> None:
     first, *others = default_policy(DISK)
     assert chosen((context, OLD), first, DISK, NOW) == (context,)
     assert [chosen((context, OLD), rule, DISK, NOW) for rule in others] == [()] * 3
+
+
+def test_a_large_expression_is_not_searched_in_long_descriptions() -> None:
+    steps = [Record(id=str(number), description="ab" * 30_000) for number in range(20)]
+    with pytest.raises(Rejected, match="too large for this much text"):
+        chosen(steps, Prune(filters=("description~=a[ab]{1000}c",)), DISK, NOW)
+    assert len(chosen(steps, Prune(filters=("description~=ba",)), DISK, NOW)) == 20

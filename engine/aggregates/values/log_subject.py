@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.values.patterns import compiled
+from engine.aggregates.values.patterns import SearchBudget, compiled
 from engine.aggregates.values.template_functions import TEXT_LENGTH_MAX, joined
 from engine.aggregates.values.templates import Template, TemplateError
 
@@ -45,15 +45,15 @@ class LogSubject(msgspec.Struct, frozen=True, kw_only=True):
 
 def attributes(subject: LogSubject, key: Callable[[str], str] = str) -> dict[str, str]:
     """Return what `labels`, `labels-regex`, `env` and `env-regex` select. key: converts names to the driver's
-    spelling."""
+    spelling. Raises ValueError if an expression is too large for the names."""
     variables = dict(text.split("=", 1) for text in subject.env if "=" in text)
     found: dict[str, str] = {}
     for kind, values in (("labels", subject.labels), ("env", variables)):
         names = [name for name in subject.config.get(kind, "").split(",") if name in values]
         pattern = subject.config.get(f"{kind}-regex", "")
         if pattern:
-            wanted = compiled(pattern)
-            names += [name for name in values if wanted.search(name)]
+            wanted, budget = compiled(pattern), SearchBudget()
+            names += [name for name in values if budget.matches(wanted, name)]
         found |= {key(name): values[name] for name in names}
     return found
 

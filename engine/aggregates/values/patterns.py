@@ -14,7 +14,32 @@ PROGRAM_BYTES_MAX = 128 << 10
 their number. It also keeps its last 128 programs."""
 PATTERNS_MAX, PATTERNS_LENGTH_MAX, INSTRUCTIONS_MAX = 128, 4096, 10_000
 """For all expressions of one request: their number, their characters, and the size of their programs."""
+SEARCH_STEPS_MAX = 50_000_000
+"""Half a second at worst. A search may take one step for each instruction and character."""
+_CALL_STEPS = 500
 _SURROGATE = Pattern(r"[\x{d800}-\x{dfff}]")
+
+
+class SearchBudget:
+    """Limits the time that one request spends on searching with its expressions, however many texts there are."""
+
+    def __init__(self) -> None:
+        self._steps_left = SEARCH_STEPS_MAX
+
+    def charge(self, pattern: Pattern, text: str) -> None:
+        """Account for a search before it is made.
+
+        Raises:
+            PatternTooLargeError: The search could exceed the budget.
+        """
+        self._steps_left -= _CALL_STEPS + pattern.instructions * len(text)
+        if self._steps_left < 0:
+            raise PatternTooLargeError("the regular expressions are too large for this much text")
+
+    def matches(self, pattern: Pattern, text: str) -> bool:
+        """Return whether the expression matches a part of the text. Raises as `charge`."""
+        self.charge(pattern, text)
+        return pattern.search(text) is not None
 
 
 def compiled(text: str) -> Pattern:

@@ -43,7 +43,7 @@ class ClusterVolumes:
         return [
             _shape(each)
             for each in self._volumes
-            if filters.match("name", each.name)
+            if filters.match_name(each.name)
             and filters.exact("driver", each.settings.driver)
             and filters.labels("label", each.settings.labels)
             and not filters.boolean("dangling", default=False)

@@ -134,12 +134,17 @@ def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
     except regexp.PatternError as error:
         raise Rejected(Reason.INVALID, "syntax error in pattern") from error
 
+    budget = patterns.SearchBudget()
+
     def matches(name: str) -> bool:
         reference = parse(name)
         forms = {reference.familiar, reference.familiar_name, str(reference), reference.repository}
         if not literals.isdisjoint(forms):
             return True
-        return any(expression.fullmatch(form) for expression in expressions for form in forms)
+        try:
+            return any(budget.matches(expression, form) for expression in expressions for form in forms)
+        except regexp.PatternTooLargeError as error:
+            raise too_large from error
 
     return matches
 
@@ -165,4 +170,4 @@ def _expression_of(glob: str) -> str:
             translated += part
         else:
             translated += regexp.escape(part[-1])
-    return translated
+    return f"^{translated}$"

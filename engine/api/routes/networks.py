@@ -196,7 +196,7 @@ class NetworkRoutes:
             if state.status in shown
             and filters.exact("driver", state.settings.driver)
             and filters.prefix("id", state.network_id)
-            and filters.match("name", state.settings.name)
+            and filters.match_name(state.settings.name)
             and filters.exact("scope", state.settings.scope)
             and filters.exact("type", "builtin" if state.predefined else "custom")
             and filters.labels("label", state.settings.labels)

@@ -131,7 +131,7 @@ class VolumeRoutes:
             state
             for state in (*self._context.views.volumes, *foreign)
             if state.status is VolumeStatus.READY
-            and filters.match("name", state.name)
+            and filters.match_name(state.name)
             and filters.exact("driver", state.driver)
             and filters.labels("label", state.labels)
             and (dangling is None or dangling == (not state.references))

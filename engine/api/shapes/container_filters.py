@@ -95,7 +95,7 @@ class ContainerFilter:
 
     def _named(self, state: ContainerState) -> bool:
         names = (state.name, *self._views.containers.link_names(state.container_id))
-        return any(self._filters.match("name", f"/{name}") or self._filters.match("name", name) for name in names)
+        return any(self._filters.match_name(f"/{name}") or self._filters.match_name(name) for name in names)
 
     def _has_volume(self, state: ContainerState) -> bool:
         wanted = self._filters.get("volume")

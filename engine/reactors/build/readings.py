@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 import msgspec
+import trio
 
 from engine.aggregates.values.ids import Digest
 from engine.build.graph import digest_of
@@ -55,12 +56,13 @@ class Readings:
             if not digest and not is_pattern and selection.path not in NAMES:
                 where = f"failed to calculate checksum of ref {(tree or ('scratch',))[-1][:25]}"
                 words = f'failed to compute cache key: {where}: "{selection.path}": not found'
-                if source is not None and _is_excluded(selection.path, source):
+                if source is not None and await trio.to_thread.run_sync(_is_excluded, selection.path, source):
                     words += " (.dockerignore excludes it)"
                 raise PortError("build", words, fault=Fault.NOT_FOUND)
         return " ".join(digests)
 
 
 def _is_excluded(path: str, pin: Pin) -> bool:
+    """Runs in a thread, because the client may have sent any number of patterns."""
     source = pin.vertex.operation
     return isinstance(source, Source) and Matcher(listed(source, "local.excludepatterns")).covers(path.strip("/"))
