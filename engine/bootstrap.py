@@ -25,7 +25,7 @@ from engine.aggregates.decider import Rejected
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.selinux import SecurityLabels
-from engine.api.http.listener import serve_api
+from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.api.http.tls import TlsTerminator
 from engine.api.http.versions import ENGINE_VERSION
 from engine.bulkhead import Bulkhead, run_forever
@@ -89,8 +89,7 @@ GRACE_S = 1.0
 """The time for requests in progress when the engine stops; streams that follow would not end by themselves."""
 ANSWER_S = 15.0
 """The further time for responses that have not begun, if systemd keeps the socket: then a restart loses no request."""
-SCRAPERS_MAX = 32
-_serve_readers = partial(serve_api, grace_s=0, connections_max=SCRAPERS_MAX)
+_serve_readers = partial(serve_api, grace_s=0, limits=READER_LIMITS)
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 

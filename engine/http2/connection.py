@@ -34,6 +34,9 @@ FRAME_BYTES_MAX = 256 << 10
 """Of what is received: files come in fewer frames than with the default of 16 KiB."""
 STREAMS_MAX = 1000
 HEADERS_BYTES_MAX = 1 << 20
+HEADER_BLOCK_BYTES_MAX = 128 << 10
+"""Of compressed headers, with all their frames. They are decoded in one step, at a few megabytes a second."""
+_HEADER_FRAME_TYPES, _END_HEADERS, _REPLY_BYTES = (0x1, 0x5, 0x9), 0x4, 32
 UNANSWERED_MAX = 100_000
 """Frames that a peer may send while it reads nothing. Replies to them wait in memory (CVE-2019-9512)."""
 _STREAK, _STREAK_GAP_S, _SMALL_BYTES, _GATHERING_S = 100, 0.01, 16 << 10, 0.001
@@ -74,6 +77,8 @@ class Stream:
         self.unread = 0
         """Bytes that `receive` has not returned."""
         self.held = 0
+        self.is_accepted = False
+        """Whether a service has taken the stream over. From then on, only the connection's limits apply to it."""
         self._changed = trio.Event()
         self.ended = False
         """Whether the other side has ended the stream."""
@@ -181,7 +186,14 @@ class Connection:
         self._has_frames, self._taken = trio.Event(), trio.Event()
         """Set while frames wait for the writer; set when the writer has taken them."""
         self._unanswered = 0
+        self._joiner = Joiner(_PREFACE_BYTES if serve else 0)
+        self._header_block_bytes = 0
         self.closed = False
+
+    @property
+    def pending_bytes(self) -> int:
+        """The memory that the other side occupies outside its streams: incomplete frames, and replies to its frames."""
+        return self._joiner.waiting_bytes + self._header_block_bytes + _REPLY_BYTES * self._unanswered
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read and write until the other side closes the connection. Streams that are still being served are then
@@ -297,11 +309,11 @@ class Connection:
 
     async def _read(self, nursery: trio.Nursery) -> None:
         data = self._early or await self._transport.receive_some(READ_BYTES)
-        joiner = Joiner(_PREFACE_BYTES if self._serve else 0)
         streak = 0
         while data and self._unanswered < UNANSWERED_MAX:
-            frames = joiner.frames(data, self._frames.max_inbound_frame_size, FRAME_BYTES_MAX)
+            frames = self._joiner.frames(data, self._frames.max_inbound_frame_size, FRAME_BYTES_MAX)
             for number, frame in enumerate(frames, 1):
+                self._limit_header_block(frame)
                 for event in self._frames.receive_data(frame):
                     self._handle(event, nursery)
                 self._unanswered += 1
@@ -313,6 +325,16 @@ class Connection:
                 await trio.sleep(_GATHERING_S)
             data = await self._transport.receive_some(READ_BYTES)
             streak = streak + 1 if trio.current_time() - since < _STREAK_GAP_S else 0
+
+    def _limit_header_block(self, frame: bytes) -> None:
+        """Raises ValueError. The library would collect 64 frames of any size (RFC 9113, 4.3)."""
+        if len(frame) < 5 or frame[3] not in _HEADER_FRAME_TYPES:
+            return
+        self._header_block_bytes += len(frame)
+        if self._header_block_bytes > HEADER_BLOCK_BYTES_MAX:
+            raise ValueError(f"a header block has more than {HEADER_BLOCK_BYTES_MAX} bytes")
+        if frame[4] & _END_HEADERS:
+            self._header_block_bytes = 0
 
     def _handle(self, event: h2.events.Event, nursery: trio.Nursery) -> None:
         if isinstance(event, h2.events.RequestReceived):

@@ -21,6 +21,11 @@ class Joiner:
         self._preface_bytes = preface_bytes
         self._rest = b""
 
+    @property
+    def waiting_bytes(self) -> int:
+        """The size of the incomplete frame that waits for the next call."""
+        return len(self._rest)
+
     def frames(self, data: bytes, joined_max: int, size_max: int) -> Iterator[bytes]:
         """Yield the complete frames; the rest waits for the next call. joined_max: bytes of a joined frame. Raises
         ValueError for a frame of more than `size_max` bytes."""

@@ -28,6 +28,7 @@ from engine.peers.frames import (
     Refused,
 )
 from engine.peers.secure import SecureStream, identified
+from engine.sockets.quotas import host_of
 
 GREETING_S = 5.0
 BYTES_MAX = {Role.MANAGER: FRAME_BYTES_MAX, Role.WORKER: WORKER_BYTES_MAX, None: STRANGER_BYTES_MAX}
@@ -50,7 +51,7 @@ class _Stranger:
     """A connection of a node that has shown no certificate yet. has_asked: whether its first frame has arrived."""
 
     def __init__(self, host: str) -> None:
-        self.host = host
+        self.host = host_of(host)
         self.has_asked = False
         self.scope = trio.CancelScope()
 

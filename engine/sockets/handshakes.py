@@ -17,6 +17,8 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from engine.sockets.quotas import host_of
+
 THREADS_MAX = 4
 """For each kind."""
 CLIENT_BYTES_MAX = 32 << 10
@@ -28,7 +30,7 @@ class _Threads:
 
     def __init__(self) -> None:
         self.all = trio.CapacityLimiter(THREADS_MAX)
-        self.of_host = WeakValueDictionary[str, trio.CapacityLimiter]()
+        self.of_host = WeakValueDictionary[bytes, trio.CapacityLimiter]()
 
 
 _KINDS = trio.lowlevel.RunVar[dict[tuple[bool, bool], _Threads]]("threads of handshakes")
@@ -43,7 +45,7 @@ class Handshake:
         self._received = 0
         _KINDS.set(kinds := _KINDS.get({}))
         threads = kinds.setdefault((of_nodes, tls.server_side), _Threads())
-        self._all, self._own = threads.all, threads.of_host.setdefault(host, trio.CapacityLimiter(1))
+        self._all, self._own = threads.all, threads.of_host.setdefault(host_of(host), trio.CapacityLimiter(1))
 
     async def step(self) -> bool:
         """Process what has arrived, at most a record's length. Return whether the handshake is complete. Raises

@@ -6,6 +6,7 @@ Owns what applies to every request. The routes are blueprints (engine/api/routes
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, cast
 from urllib.parse import urlsplit
@@ -37,6 +38,11 @@ class RequestTasks(TrioASGIHTTPConnection):
 
     async def __call__(self, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         request = cast(EngineRequest, self._create_request_from_scope(send))
+        request.body.charge = request.new_charge()
+        with request.body.charge or nullcontext():
+            await self._run(request, receive, send)
+
+    async def _run(self, request: EngineRequest, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         async with trio.open_nursery() as nursery:
             request.nursery = nursery
             take_whole = request.state.get("take_whole")

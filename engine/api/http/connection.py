@@ -3,7 +3,7 @@
 Owns reading and writing, half-closed connections, and releasing the socket for a hijack. Does not know: HTTP
 (protocols.py), routes.
 
-Connections have no idle timeout, because clients keep them open for hours. If possible, unread data is read before
+Its deadlines and its share of memory are those of its slot (sockets/quotas.py). If possible, unread data is read before
 closing; otherwise a client of a unix socket would get a reset instead of the response.
 """
 
@@ -17,12 +17,13 @@ from typing import Any
 
 import trio
 
-from engine.api.http.errors import unwrap
+from engine.api.http.errors import TOO_MUCH_MEMORY, raw_response, unwrap
 from engine.api.http.http2 import Http2Requests
 from engine.api.http.peer import Peer
 from engine.api.http.protocols import Http2Preface, HttpProtocols, Server
 from engine.api.http.sending import send_at_once
 from engine.bulkhead import Bulkhead
+from engine.sockets.quotas import Slot
 
 _broken = Bulkhead("a connection")
 READ_BYTES = 65536
@@ -37,14 +38,20 @@ HANG_UP_POLL_S = 0.05
 
 
 class Connection:
-    """`await Connection(server, live, stream).run()`. live: the set of open connections, which the listener closes at
-    shutdown."""
+    """`await Connection(server, live, stream, slot).run()`.
+
+    Args:
+        live: The open connections, which the listener closes at shutdown.
+    """
 
     def __init__(
-        self, server: Server, live: set[Connection], stream: trio.SocketStream, relayed: Peer | None = None
+        self, server: Server, live: set[Connection], stream: trio.SocketStream, slot: Slot, relayed: Peer | None = None
     ) -> None:
         """relayed: the client, if the stream is the plain side of its TLS connection."""
         self._relayed = relayed
+        self._slot, self._charge = slot, slot.new_charge()
+        self._limits = slot.quotas.limits
+        self._has_partial_head = False
         self._server, self._live, self._stream = server, live, stream
         self._protocols: HttpProtocols
         self.idle = True
@@ -61,7 +68,7 @@ class Connection:
     async def run(self) -> None:
         self._live.add(self)
         try:
-            state = {"connection": self, "peer": self._relayed or Peer.of(self._stream.socket)}
+            state = {"connection": self, "slot": self._slot, "peer": self._relayed or Peer.of(self._stream.socket)}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)
                 try:
@@ -76,11 +83,8 @@ class Connection:
                 _broken.report(error)
         finally:
             self._live.discard(self)
+            self._charge.resize(0)
             self._stream.socket.close()
-
-    def abort(self) -> None:
-        """End the connection, whatever it is doing."""
-        self._stream.socket.close()
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -164,8 +168,31 @@ class Connection:
     async def rest(self, *, idle: bool) -> None:
         self.idle = idle
         self.unanswered |= not idle
+        self._has_partial_head = False
+        self._set_deadline(self._limits.idle_s if idle else self._limits.request_s, idle=idle)
         if idle and (self._half_closed or self._server.closing):
             await self.linger()
+
+    def await_rest_of_head(self) -> None:
+        if not self._has_partial_head:
+            self._has_partial_head = True
+            self._set_deadline(self._limits.head_s, idle=True)
+
+    def _set_deadline(self, seconds: float, *, idle: bool) -> None:
+        self._slot.quotas.set_idle(self._slot, idle=idle)
+        self._slot.scope.relative_deadline = seconds
+
+    async def hold(self, size: int) -> bool:
+        if self._charge.resize(size):
+            return True
+        await self.refuse(429, TOO_MUCH_MEMORY)
+        return False
+
+    async def refuse(self, status: int, message: str) -> None:
+        self._slot.scope.relative_deadline = LINGER_S
+        if not self._lingering and not self._protocols.has_request:
+            await self.send(raw_response(status, message))
+        await self.linger()
 
     async def linger(self, seconds: float = LINGER_S) -> None:
         """Shut down sending, and discard what the client still sends for a while. Closing a connection with unread data

@@ -7,7 +7,9 @@ dockerd, and the traceback is logged.
 from __future__ import annotations
 
 import logging
+from http import HTTPStatus
 
+import msgspec
 from quart import Response
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
@@ -44,6 +46,8 @@ STATUS_OF_FAULT = {
 }
 
 PAGE_NOT_FOUND = "page not found"
+TOO_MANY_CONNECTIONS = "this client has too many connections"
+TOO_MUCH_MEMORY = "this client's requests in progress are too large together"
 
 
 def status_and_message(error: BaseException) -> tuple[int, str]:
@@ -69,6 +73,13 @@ async def render(error: Exception) -> Response:
     if is_bug(error):
         bugs.report(error)
     return json_response({"message": message}, status)
+
+
+def raw_response(status: int, message: str) -> bytes:
+    """Return an HTTP/1.1 response for a connection that is refused before a request reaches the application."""
+    body = msgspec.json.encode({"message": message}) + b"\n"
+    head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: application/json\r\n"
+    return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body
 
 
 def is_bug(error: BaseException) -> bool:

@@ -15,10 +15,14 @@ from urllib.parse import unquote
 import trio
 
 from engine.api.http.errors import log_interruption
-from engine.api.http.protocols import Client, Server
+from engine.api.http.protocols import HEADERS_MAX, Client, Server, memory_of
 from engine.http2.connection import Connection, Gone, Stream
+from engine.sockets.quotas import Slot
 
 _ONLY_HTTP1 = (b"connection", b"transfer-encoding", b"keep-alive", b"upgrade")
+CONNECTION_BYTES, STREAM_BYTES = 64 << 10, 32 << 10
+"""What a client is charged for each connection, and for the tasks of each stream."""
+_ENHANCE_YOUR_CALM = 0xB
 
 
 class Http2Requests:
@@ -26,22 +30,38 @@ class Http2Requests:
 
     def __init__(self, server: Server, client: Client, stream: trio.SocketStream, state: Mapping[str, object]) -> None:
         self._server, self._client, self._stream, self._state = server, client, stream, state
-        self._open = 0
+        self._slot = cast(Slot, state["slot"])
+        self._charge = self._slot.new_charge()
+        self._connection: Connection
+        self._open: set[Stream] = set()
 
     async def run(self, early: bytes) -> None:
         """Serve until the client disconnects. early: what was read already, from the preface on."""
         await self._client.rest(idle=True)
-        await Connection(self, self._serve, early).run()
+        self._connection = Connection(self, self._serve, early)
+        with self._charge:
+            await self._connection.run()
 
     async def send_all(self, data: bytes) -> None:
         await self._client.send(data)
 
     async def receive_some(self, max_bytes: int) -> bytes:
+        """Return b"", which ends the connection, if what was read before exceeds the client's quota."""
+        unread = sum(stream.unread for stream in self._open if not stream.is_accepted)
+        if not self._charge.resize(CONNECTION_BYTES + self._connection.pending_bytes + unread):
+            return b""
         return bytes(await self._stream.receive_some(max_bytes))
 
     async def _serve(self, stream: Stream) -> None:
+        with self._slot.new_charge() as charge:
+            if len(stream.headers) <= HEADERS_MAX and charge.resize(STREAM_BYTES + memory_of(stream.headers)):
+                await self._answer(stream)
+            else:
+                stream.reset(_ENHANCE_YOUR_CALM)
+
+    async def _answer(self, stream: Stream) -> None:
         exchange = _Exchange(stream)
-        self._open += 1
+        self._open.add(stream)
         try:
             await self._client.rest(idle=False)
             await self._server.app.app(cast(Any, exchange.scope(self._state)), exchange.receive, exchange.send)
@@ -49,7 +69,7 @@ class Http2Requests:
             log_interruption(error)
         finally:
             stream.reset(0 if exchange.is_answered else 2)  # NO_ERROR stops an unread body; else INTERNAL_ERROR
-            self._open -= 1
+            self._open.remove(stream)
             await self._client.rest(idle=not self._open)
 
 

@@ -5,20 +5,25 @@ connection.py handles one connection.
 
 from __future__ import annotations
 
-import math
+import os
+import resource
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from engine.api.http.app import EngineApp
 from engine.api.http.connection import Connection
+from engine.api.http.errors import TOO_MANY_CONNECTIONS, raw_response
 from engine.api.http.peer import Peer
 from engine.api.http.protocols import Server
 from engine.bulkhead import Bulkhead
 from engine.sockets.accepting import accept_forever
+from engine.sockets.quotas import Limits, Quotas, Slot, client_of
 
 if TYPE_CHECKING:
     from engine.api.http.tls import TlsTerminator
@@ -27,6 +32,19 @@ IDLE_LINGER_S = 0.1
 """An idle connection has no response that a reset could destroy."""
 LAST_CALL_S = 0.25
 """A client that has just connected, or was just answered, may be sending a request. Closing at once would lose it."""
+API_LIMITS = Limits()
+"""Docker's clients keep idle connections for hours, and open one for each container that they follow."""
+READER_LIMITS = Limits(
+    connections=128,
+    client_connections=32,
+    memory_bytes=8 << 20,
+    client_memory_bytes=1 << 20,
+    first_request_s=30.0,
+    head_s=30.0,
+    idle_s=300.0,
+    request_s=60.0,
+)
+"""For listeners that only answer small requests, and anybody's: metrics and diagnostics."""
 _broken_tls = Bulkhead("a TLS connection")
 
 
@@ -36,35 +54,33 @@ async def serve_api(
     *,
     grace_s: float = 5.0,
     answer_s: float = 0.0,
-    connections_max: float = math.inf,
+    limits: Limits = API_LIMITS,
     tls: TlsTerminator | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled. Then accept no more connections, close idle ones, give requests in progress `grace_s`, and
     close the rest. The caller keeps the sockets (close_listeners removes their files). `started` is called when
-    connections are accepted. connections_max: for sockets that strangers reach; one more ends another. answer_s: the
+    connections are accepted. limits: what each client may hold, and for how long. answer_s: the
     time before the grace for responses that have not begun. Streams begin theirs at once, so they do not use it."""
     live: set[Connection] = set()
     server = Server(app)
-
-    async def handle(stream: trio.SocketStream, relayed: Peer | None = None) -> None:
-        if len(live) >= connections_max:
-            live.pop().abort()
-        if tls is None or stream.socket.family == socket.AF_UNIX:
-            await Connection(server, live, stream, relayed).run()
-        else:
-            with _broken_tls.contain():
-                await tls.serve(stream, handle)
+    descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    quotas = Quotas(replace(limits, connections=min(limits.connections, descriptors_max // 2)))
 
     listeners = [trio.SocketListener(trio.socket.fromfd(sock.fileno(), sock.family, sock.type)) for sock in sockets]
     closing = trio.Event()
     async with trio.open_nursery() as nursery:
         connections = await nursery.start(_keep_connections, closing)
-        begin = partial(connections.start_soon, handle)
+
+        def begin(stream: trio.SocketStream) -> None:
+            if slot := _admit(quotas, stream):
+                connections.start_soon(_serve, server, live, tls, slot, stream, name="API connection")
+
         try:
             async with trio.open_nursery() as accepting:
                 for listener in listeners:
-                    accepting.start_soon(accept_forever, listener, Bulkhead("API listener"), begin, name="API listener")
+                    accept = partial(accept_forever, listener, Bulkhead("API listener"), begin, quotas.make_room)
+                    accepting.start_soon(accept, name="API listener")
                 task_status.started()
         finally:
             for listener in listeners:
@@ -80,6 +96,36 @@ async def serve_api(
                 for connection in [connection for connection in live if connection.idle]:
                     await connection.linger(IDLE_LINGER_S)
             closing.set()
+
+
+def _admit(quotas: Quotas, stream: trio.SocketStream) -> Slot | None:
+    """Return a slot for a new connection, or refuse and close it."""
+    with suppress(OSError):  # the client has disconnected
+        if slot := quotas.admit(client_of(stream)):
+            return slot
+        os.write(stream.socket.fileno(), raw_response(429, TOO_MANY_CONNECTIONS))
+    stream.socket.close()
+    return None
+
+
+async def _serve(
+    server: Server, live: set[Connection], tls: TlsTerminator | None, slot: Slot, stream: trio.SocketStream
+) -> None:
+    """Serve one connection until it ends or loses its slot."""
+
+    async def serve_plain(plain: trio.SocketStream, relayed: Peer | None = None) -> None:
+        await Connection(server, live, plain, slot, relayed).run()
+
+    slot.scope.relative_deadline = slot.quotas.limits.first_request_s
+    try:
+        with slot.scope:
+            if tls is None or stream.socket.family == socket.AF_UNIX:
+                await serve_plain(stream)
+            else:
+                with _broken_tls.contain():
+                    await tls.serve(stream, serve_plain)
+    finally:
+        slot.quotas.release(slot)
 
 
 async def _keep_connections(closing: trio.Event, task_status: trio.TaskStatus[trio.Nursery]) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sized
 from contextlib import suppress
 from email.utils import formatdate
 from http import HTTPStatus
@@ -46,6 +46,9 @@ _ABSOLUTE = regexp.compile(r"(?i)https?://[^/?#]*")
 INBOX_BYTES_MAX = 1 << 18
 HEAD_BYTES_MAX = 1 << 20
 """As in net/http: one header can have the credentials of many registries."""
+HEADERS_MAX = 1000
+HEADER_OVERHEAD_BYTES = 200
+"""The memory for the objects of one header, beside its text."""
 BEHIND_BYTES_MAX = 1 << 16
 """If more than this waits behind the current request, reading from the client pauses."""
 
@@ -72,6 +75,15 @@ class Client(Protocol):
 
     async def linger(self) -> None:
         """No more data will be sent."""
+
+    def await_rest_of_head(self) -> None:
+        """A part of a request's head has arrived. The first call starts the deadline for the rest."""
+
+    async def hold(self, size: int) -> bool:
+        """Charge the client for the bytes that the protocol now keeps. If that fails, refuse, and return False."""
+
+    async def refuse(self, status: int, message: str) -> None:
+        """End the connection, with this error unless a response has begun."""
 
 
 class Server:
@@ -102,12 +114,17 @@ class HttpProtocols:
         own = parse_socket_addr(sock.family, sock.getsockname())
         shared = (server.app, server.config, server.context, RequestRunner(nursery), ConnectionState(state))
         end = (False, peer, own, self._take)
-        self._protocol = EngineProtocol(*shared, *end)
+        self._protocol = EngineProtocol(client, *shared, *end)
 
     @property
     def takes_a_body(self) -> bool:
         """Whether a request's body is being received."""
         return self._protocol.connection.their_state is h11.SEND_BODY
+
+    @property
+    def has_request(self) -> bool:
+        """Whether the application is working on a request."""
+        return self._protocol.stream is not None
 
     async def handle(self, data: bytes) -> None:
         await self._protocol.handle(RawData(data))
@@ -125,6 +142,8 @@ class HttpProtocols:
             await self._client.send(event.data)
         elif isinstance(event, Updated):
             behind = event.idle and self._protocol.connection.trailing_data[0]
+            if event.idle:
+                await self._protocol.forget_head()
             if behind:
                 self._nursery.start_soon(self._protocol.resume, name="next request")
             else:
@@ -255,8 +274,12 @@ class EngineProtocol(H11Protocol):
     _doubtful = False
     """Whether the request gave its length in two ways, so that another program may see its end elsewhere."""
 
-    def __init__(self, *arguments: Any) -> None:
+    _request_bytes = 0
+    """The memory for the head of the request in progress."""
+
+    def __init__(self, client: Client, *arguments: Any) -> None:
         super().__init__(*arguments)
+        self._client = client
         self._next = _NextRequest()
         self._reading = trio.Lock()
         self.can_read = cast(Any, self._next)
@@ -272,9 +295,11 @@ class EngineProtocol(H11Protocol):
         try:
             with suppress(_Paused):
                 await super().handle(event)
+                await self._account_for_input()
                 return
         finally:
             self._reading.release()
+        await self._account_for_input()
         if len(self.connection.trailing_data[0]) > BEHIND_BYTES_MAX:
             await self._next.free.wait()
 
@@ -283,6 +308,21 @@ class EngineProtocol(H11Protocol):
         async with self._reading:
             with suppress(_Paused):
                 await self._handle_events()
+            await self._account_for_input()
+
+    async def forget_head(self) -> None:
+        """Stop charging the client for a request that has ended."""
+        self._request_bytes = 0
+        await self._client.hold(len(self.connection.trailing_data[0]))
+
+    async def _account_for_input(self) -> None:
+        """Charge the client for input that cannot be handled yet, and limit a head that is still arriving."""
+        unparsed = self.connection.trailing_data[0]
+        if unparsed and self.connection.their_state is h11.IDLE:
+            self._client.await_rest_of_head()
+            if unparsed.count(b"\n") > HEADERS_MAX:
+                await self._client.refuse(431, f"the request has more than {HEADERS_MAX} headers")
+        await self._client.hold(self._request_bytes + len(unparsed))
 
     async def stream_send(self, event: StreamEvent) -> None:
         if isinstance(event, ResponseEvent) and event.status_code >= 200:
@@ -319,12 +359,19 @@ class EngineProtocol(H11Protocol):
 
     async def _create_stream(self, request: h11.Request) -> None:
         """Like hypercorn's method, except that a websocket is a hijack like any other."""
+        headers = list(request.headers)
+        if len(headers) > HEADERS_MAX:
+            await self._client.refuse(431, f"the request has more than {HEADERS_MAX} headers")
+            return
+        self._request_bytes = len(request.target) + memory_of(headers)
+        if not await self._client.hold(self._request_bytes):
+            return
         end = (self.ssl, self.client, self.server, self.stream_send, STREAM_ID)
         self.stream = HTTPStream(self.app, self.config, self.context, self.task_group, *end)
         await self.stream.handle(
             RequestEvent(
                 stream_id=STREAM_ID,
-                headers=list(request.headers),
+                headers=headers,
                 http_version=request.http_version.decode(),
                 method=request.method.decode("ascii"),
                 raw_path=origin_form(request.target),
@@ -355,6 +402,11 @@ def _response(status: int, fields: tuple[tuple[bytes, bytes], ...]) -> h11.Respo
     """Cached, because h11 checks every field. Names are capitalised as by Go, because scripts grep for that."""
     headers = [(name.title(), value) for name, value in fields]
     return h11.Response(status_code=status, headers=headers, reason=_REASONS.get(status, b""))
+
+
+def memory_of(headers: Iterable[tuple[Sized, Sized]]) -> int:
+    """Estimate the bytes that a request's headers occupy."""
+    return sum(len(name) + len(value) + HEADER_OVERHEAD_BYTES for name, value in headers)
 
 
 def origin_form(target: bytes) -> bytes:

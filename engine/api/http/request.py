@@ -15,15 +15,18 @@ import trio
 from quart.globals import request_ctx
 from quart_trio.wrappers.request import TrioRequest
 from werkzeug.datastructures import MultiDict
-from werkzeug.exceptions import RequestEntityTooLarge
+from werkzeug.exceptions import RequestEntityTooLarge, RequestTimeout, TooManyRequests
 
 from engine.api.actions import UNKNOWN, action_of
+from engine.api.http.errors import TOO_MUCH_MEMORY
 from engine.api.http.peer import Peer
 from engine.api.http.versions import ApiVersion
+from engine.sockets.quotas import Charge, Slot
 
 BODY_UNREAD_BYTES_MAX = 1 << 20
 WHOLE_BODY_BYTES_MAX = 4 << 20
 """The largest real ones are configs of a cluster, of 1.4 MB in base64."""
+WHOLE_BODY_S = 120.0
 
 
 class Body:
@@ -34,6 +37,8 @@ class Body:
         """Has the parameters with which Quart creates bodies. Pieces have no limit for their total length."""
         self._data: bytes | bytearray = b""
         self._complete = False
+        self.charge: Charge | None = None
+        """Pays for a body that is read as a whole. None if the request has not come through a listener."""
         self._arrived, self._drained = trio.Event(), trio.Event()
 
     @property
@@ -78,23 +83,35 @@ class Body:
         return self._whole().__await__()
 
     async def _whole(self) -> bytes:
-        """Raises RequestEntityTooLarge."""
-        whole = bytearray()
-        async for part in self:
-            whole += part
-            if len(whole) > WHOLE_BODY_BYTES_MAX:
-                raise RequestEntityTooLarge("http: request body too large")
+        """Raises RequestEntityTooLarge, and as `_collect`."""
+        whole = await self._collect()
+        if len(whole) > WHOLE_BODY_BYTES_MAX:
+            raise RequestEntityTooLarge("http: request body too large")
         return bytes(whole)
 
     async def peek(self) -> bytes:
-        """Return the body, or more than 4 MiB of it, and leave it for the route."""
-        seen = bytearray()
-        async for part in self:
-            seen += part
-            if len(seen) > WHOLE_BODY_BYTES_MAX:
-                break
+        """Return the body, or more than 4 MiB of it, and leave it for the route. Raises as `_collect`."""
+        seen = await self._collect()
         self._data = seen + self._data
         return bytes(seen)
+
+    async def _collect(self) -> bytearray:
+        """Read to the end, or to beyond 4 MiB.
+
+        Raises:
+            TooManyRequests: The client's quota of memory is used up.
+            RequestTimeout: The client sends too slowly.
+        """
+        collected = bytearray()
+        with trio.move_on_after(WHOLE_BODY_S):
+            async for part in self:
+                collected += part
+                if self.charge is not None and not self.charge.resize(len(collected)):
+                    raise TooManyRequests(TOO_MUCH_MEMORY)
+                if len(collected) > WHOLE_BODY_BYTES_MAX:
+                    break
+            return collected
+        raise RequestTimeout("the request's body did not arrive in time")
 
     async def _more(self) -> None:
         self._arrived = trio.Event()
@@ -115,6 +132,11 @@ class EngineRequest(TrioRequest):
     @property
     def peer(self) -> Peer:
         return cast(Peer, self.state.get("peer") or Peer())
+
+    def new_charge(self) -> Charge | None:
+        """Return an empty charge to the client's quota; None if the request has not come through a listener."""
+        slot = cast("Slot | None", self.state.get("slot"))
+        return None if slot is None else slot.new_charge()
 
     @property
     def action(self) -> str:

@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractContextManager, aclosing
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from typing import Any, TypeVar, cast
 
 import msgspec
 import trio
 from quart import Response
+from werkzeug.exceptions import TooManyRequests
 
-from engine.api.http.errors import bugs, is_bug, status_and_message
+from engine.api.http.errors import TOO_MUCH_MEMORY, bugs, is_bug, status_and_message
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON
 from engine.errors import Fault, PortError
+from engine.sockets.quotas import Charge
 
 JSON_LINES = "application/jsonl"
 NDJSON = "application/x-ndjson"
@@ -31,6 +33,7 @@ STDIN, STDOUT, STDERR = 0, 1, 2
 _FRAME_HEAD = struct.Struct(">BxxxL")
 
 T = TypeVar("T")
+_TASK_BYTES = 8 << 10
 Emit = Callable[[object], Awaitable[None]]
 """Sends one message; waits while the client is slow."""
 
@@ -119,16 +122,25 @@ def error_line(error: Exception) -> dict[str, object]:
     return {"errorDetail": {**detail, "message": message}, "error": message}
 
 
-async def outlasting(engine: trio.Nursery, work: Callable[[], Awaitable[T]]) -> T:
+async def outlasting(engine: trio.Nursery, work: Callable[[], Awaitable[T]], charge: Charge | None) -> T:
     """Return the result of work that continues if its client disconnects: it runs in the engine's nursery and ends with
-    that."""
+    that.
+
+    Args:
+        charge: Pays for the task as long as it runs, so that a client cannot leave any number of them behind.
+    Raises:
+        TooManyRequests: The client's quota is used up.
+    """
+    if charge is not None and not charge.resize(_TASK_BYTES):
+        raise TooManyRequests(TOO_MUCH_MEMORY)
     results: list[T] = []
     failures: list[Exception] = []
     done = trio.Event()
 
     async def run() -> None:
         try:
-            results.append(await work())
+            with charge or nullcontext():
+                results.append(await work())
         except Exception as error:
             if is_bug(error):
                 bugs.report(error)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import ssl
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any
 
 import trio
@@ -17,12 +18,13 @@ import trio
 from engine.api.http.connection import LINGER_S, READ_BYTES
 from engine.api.http.peer import Peer
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.sockets.quotas import client_of
 from engine.sockets.tls_stream import TlsStream
 
 logger = logging.getLogger("ishmael.tls")
 HANDSHAKE_S = 10.0
 HANDSHAKES_MAX = 256
-"""One more ends the oldest, so that silent strangers can neither use up descriptors nor keep clients out."""
+"""One more ends the oldest of the host that has most, so that a silent stranger cannot keep clients out."""
 COMPLAINTS_APART_S = 1.0
 _GONE = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
@@ -55,7 +57,7 @@ class TlsTerminator:
     def __init__(self, config: DaemonConfig) -> None:
         self._config = config
         self._context: ssl.SSLContext
-        self._handshakes: dict[trio.CancelScope, None] = {}
+        self._handshakes: dict[trio.CancelScope, Hashable] = {}
         self._quiet_until = 0.0
 
     def load(self) -> None:
@@ -81,11 +83,12 @@ class TlsTerminator:
     async def _handshake(self, secure: TlsStream, stream: trio.SocketStream, peer: Peer) -> bool:
         """Return whether the client is admitted, and add its certificate to `peer`."""
         if len(self._handshakes) >= HANDSHAKES_MAX:
-            oldest = next(iter(self._handshakes))
+            counts = Counter(self._handshakes.values())
+            oldest = max(self._handshakes, key=lambda scope: counts[self._handshakes[scope]])
             del self._handshakes[oldest]
             oldest.cancel()
         with trio.move_on_after(HANDSHAKE_S) as scope:
-            self._handshakes[scope] = None
+            self._handshakes[scope] = client_of(stream)
             try:
                 await secure.do_handshake()
             except trio.BrokenResourceError as error:

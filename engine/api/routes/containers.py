@@ -242,7 +242,7 @@ class Verbs:
 
         # CTR-10: the stop continues if the client disconnects.
         asked = partial(self._execute_at_rest, state, wish, cause)
-        await self._ended(await outlasting(self._context.lasting, asked))
+        await self._ended(await outlasting(self._context.lasting, asked, current_request().new_charge()))
 
     async def restart(self, state: ContainerState, query: Query, cause: Cause) -> None:
         """moby reports every refusal of a restart as an error of the server (daemon/restart.go)."""

@@ -28,6 +28,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         builds, cause = await service_of(context), cause_of(request)
         if (call := request.state.get("call")) is not None:  # engine/api/http/http2.py
+            call.is_accepted = True
             await builds.serve_call(call, cause)
             return empty(200)
         _check_upgrade(request)
