@@ -584,3 +584,17 @@ async def test_who_reads_to_the_end_is_not_kept_waiting(monkeypatch: pytest.Monk
 
     async with served() as engine:
         assert b"404 Not Found" in await in_thread(lambda: talk(engine.path))
+
+
+async def test_paths_and_parameters_have_limits() -> None:
+    targets = {
+        "/a" * 10_000: "the request's path is longer than",
+        "/_ping?" + "a&" * 5000: "the request has more than 4096 parameters",
+        "/_ping?name=" + "a" * 20_000: "the parameter name is longer than",
+        "/_ping?" + ("changes=" + "a" * 10_000 + "&") * 10: "the parameter changes is longer than",
+    }
+    async with served() as engine:
+        for target, message in targets.items():
+            status, _, body = await engine.ask("GET", target)
+            assert (status, message in body.decode()) == (400, True)
+        assert (await engine.ask("GET", "/_ping?filters=" + "a" * 20_000))[0] == 200

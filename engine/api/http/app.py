@@ -23,7 +23,7 @@ from werkzeug.exceptions import NotFound
 from werkzeug.routing import MapAdapter
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.api.http import browsers, errors, versions
+from engine.api.http import browsers, errors, targets, versions
 from engine.api.http.peer import correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
@@ -91,6 +91,8 @@ class EngineApp(QuartTrio):
         self.register_error_handler(Exception, errors.render)
 
     async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
+        if excess := current_request().state.get("excess"):
+            return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
         route = cast(Route, partial(super().full_dispatch_request, request_context))
         for each in reversed(self.middleware):
             route = partial(_through, each, route)
@@ -104,12 +106,19 @@ class EngineApp(QuartTrio):
         return MapAdapter(self.url_map, "localhost", "/", "", "http", request.path, method)
 
     async def asgi_app(self, scope: Any, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
-        """Move the version from the path to the request's state, and add the request's correlation id for the log."""
+        """Move the version from the path to the request's state, and add the request's correlation id for the log.
+
+        A path or query beyond the limits is dropped here, so that neither Quart nor a middleware works on it.
+        """
         if scope["type"] == "http":
+            excess = targets.excess_of(scope["raw_path"], scope["query_string"])
+            if excess:
+                scope = {**scope, "path": "/", "raw_path": b"/", "query_string": b""}
             path = scope["path"] if scope["path"].startswith("/") else urlsplit(scope["path"]).path or "/"
             version, path = versions.split(path)
             state = {**scope.get("state", {}), "version": version, "api_version": versions.API_VERSION_MAX}
             state["correlation"] = correlation_of(scope["headers"])
+            state["excess"] = excess
             scope = {**scope, "path": path, "state": state}
         await super().asgi_app(scope, receive, send)
 
