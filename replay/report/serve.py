@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import io
 import ipaddress
 import secrets
+import socket
 import ssl
 import threading
+import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -31,6 +35,7 @@ from replay.report.page import data, page
 from replay.report.present import UNANSWERED, Present
 
 CLIENT_S, CLIENTS_MAX = 30.0, 64
+HEAD_BYTES_MAX = 64 << 10
 HTML, JSON, TEXT = "text/html; charset=utf-8", "application/json", "text/plain; charset=utf-8"
 _HEADERS = {
     "Cache-Control": "no-store",
@@ -67,15 +72,66 @@ class LivePage:
             return self._gallery.picture(after=after, events_max=events_max)
 
 
+class _Stranger(NamedTuple):
+    """A connection that has not shown the password. deadline: on the monotonic clock."""
+
+    host: str
+    deadline: float
+
+
+class _Connections:
+    """The open connections, each of which has a thread. Those without the password make room for new ones."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._strangers: dict[socket.socket, _Stranger] = {}
+        self._trusted: set[socket.socket] = set()
+
+    def admit(self, connection: socket.socket, host: str) -> bool:
+        """Return whether there is room. If necessary, end the oldest stranger of the host that has most."""
+        with self._lock:
+            if len(self._trusted) >= CLIENTS_MAX:
+                return False
+            if len(self._strangers) >= CLIENTS_MAX:
+                counts = Counter(stranger.host for stranger in self._strangers.values())
+                self._end(max(self._strangers, key=lambda other: counts[self._strangers[other].host]))
+            self._strangers[connection] = _Stranger(host, time.monotonic() + CLIENT_S)
+            return True
+
+    def trust(self, connection: socket.socket) -> None:
+        with self._lock:
+            self._strangers.pop(connection, None)
+            self._trusted.add(connection)
+
+    def release(self, connection: socket.socket) -> None:
+        with self._lock:
+            self._strangers.pop(connection, None)
+            self._trusted.discard(connection)
+
+    def end_overdue(self) -> None:
+        """A socket's timeout is not enough: it begins again with each byte."""
+        with self._lock:
+            for connection, stranger in list(self._strangers.items()):
+                if stranger.deadline < time.monotonic():
+                    self._end(connection)
+
+    def _end(self, connection: socket.socket) -> None:
+        del self._strangers[connection]
+        with contextlib.suppress(OSError):
+            socket.socket.shutdown(connection, socket.SHUT_RDWR)  # SSLSocket's own would disturb its thread
+
+
 class PageServer(ThreadingHTTPServer):
     """Bound, but not yet serving. present: None without an engine. Raises OSError."""
+
+    request_queue_size = 128
 
     def __init__(
         self, address: tuple[str, int], live: LivePage, present: Present | None, tls: ssl.SSLContext | None
     ) -> None:
         super().__init__(address, _Handler)
         self.live, self.present = live, present
-        self._room = threading.Semaphore(CLIENTS_MAX)
+        self.connections = _Connections()
         self.password = secrets.token_urlsafe(16)
         self.scheme = "https" if tls else "http"
         self.url = f"{self.scheme}://{address[0]}:{self.server_port}/{self.password}/"
@@ -85,19 +141,43 @@ class PageServer(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Close the connections beyond the limit: each has a thread before it has shown the password."""
-        return self._room.acquire(blocking=False)
+        """Decide whether a connection gets a thread."""
+        return self.connections.admit(request, client_address[0])
 
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        try:
-            super().finish_request(request, client_address)
-        finally:
-            self._room.release()
+    def service_actions(self) -> None:
+        self.connections.end_overdue()
+
+    def shutdown_request(self, request: Any) -> None:
+        self.connections.release(request)
+        super().shutdown_request(request)
+
+
+class _LimitedInput(io.RawIOBase):
+    """The input of a connection, up to HEAD_BYTES_MAX. The standard library would read six megabytes of headers."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._bytes_left = HEAD_BYTES_MAX
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if self._bytes_left <= 0:
+            raise ConnectionAbortedError("the request is too long")
+        size = self._connection.recv_into(buffer)
+        self._bytes_left -= size
+        return size
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: PageServer
     timeout = CLIENT_S
+
+    def setup(self) -> None:
+        super().setup()
+        self.rfile.close()
+        self.rfile = io.BufferedReader(_LimitedInput(self.connection))
 
     def handle(self) -> None:
         with contextlib.suppress(OSError):  # the client has gone, or speaks no TLS
@@ -126,6 +206,7 @@ class _Handler(BaseHTTPRequestHandler):
             raise RefusedError(403, "this is not a name of the host")  # DNS rebinding
         if not slash or not hmac.compare_digest(password.encode(), server.password.encode()):
             return 403, HTML, files(__package__).joinpath("page.login.html").read_bytes()
+        server.connections.trust(self.connection)
         if self.command == "POST" and self.headers.get("Origin") != f"{server.scheme}://{host}":
             raise RefusedError(403, "only the page itself may ask for a change")
         return self._routed(path, dict(parse_qsl(target.query)))
@@ -136,7 +217,7 @@ class _Handler(BaseHTTPRequestHandler):
             case "GET", "":
                 return 200, HTML, live.page()
             case "GET", "data":
-                return 200, JSON, live.data(int(after) if after.isdecimal() else 0)
+                return 200, JSON, live.data(int(after) if after.isdecimal() and len(after) < 20 else 0)
             case "GET", "present":
                 return (200, JSON, msgspec.json.encode(present.containers)) if present else (204, JSON, b"")
             case "GET", "output" if present:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import re
+import socket
 import subprocess
 import sys
 import time
@@ -16,6 +18,7 @@ import pytest
 from replay.failures import Failure
 from replay.report.model import Lane, Mark, Picture
 from replay.report.page import page
+from replay.report.serve import CLIENTS_MAX
 from tests.replay.conftest import Replay
 from tests.support.browser import CHROMIUM, Browser
 
@@ -181,6 +184,13 @@ def test_serve_shows_what_comes_and_answers_no_strange_name(story: tuple[Path, d
         assert json.loads(get(f"/data?after={head}")[1])["marks"] == []
         assert get("/elsewhere")[0] == 404
         assert get("/", Host="elsewhere.example")[0] == 403
+        with contextlib.ExitStack() as stack:  # silent strangers do not lock the user out
+            for _ in range(CLIENTS_MAX + 10):
+                stack.enter_context(socket.create_connection((connection.host, connection.port)))
+            assert get("/data")[0] == 200
+        with pytest.raises(ConnectionError):
+            get("/data", First="a" * 50_000, Second="a" * 50_000)
+        connection.close()
         password = "guess"
         assert get("/data")[0] == 403
     finally:
