@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
+from typing import TypeVar
 
 import httpx
 import msgspec
@@ -24,6 +25,8 @@ from engine.errors import Fault, PortError
 CLIENT_ID = "docker"
 _EXPIRES_S_DEFAULT, _EXPIRES_S_MAX = 60, 86_400
 _EXPIRES_EARLY_S = 10
+T = TypeVar("T")
+CACHE_ENTRIES_MAX = 256
 CHALLENGES_LENGTH_MAX = 16 << 10
 _PARAMETER = regexp.compile(r'([a-zA-Z0-9_-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 
@@ -65,6 +68,12 @@ def challenges(response: httpx.Response) -> tuple[Challenge, ...]:
         parameters = {match[1].lower(): match[2] or match[3] for match in _PARAMETER.finditer(rest)}
         found.append(Challenge(scheme=scheme.lower(), parameters=parameters))
     return tuple(found)
+
+
+def forget_oldest(cache: dict[str, T]) -> None:
+    """Keep a cache whose keys are chosen by clients or registries within its limit."""
+    while len(cache) > CACHE_ENTRIES_MAX:
+        del cache[next(iter(cache))]
 
 
 def basic(username: str, password: str) -> str:
@@ -116,6 +125,7 @@ class Tokens:
             raise PortError("registry", "authorization server did not include a token in the response")
         lifetime = min(max(answer.expires_in, _EXPIRES_S_DEFAULT), _EXPIRES_S_MAX) - _EXPIRES_EARLY_S
         self._cache[key] = (token, trio.current_time() + lifetime)
+        forget_oldest(self._cache)
         return token
 
     async def _ask(

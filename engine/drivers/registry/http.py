@@ -9,12 +9,14 @@ The requests of all users share these clients, so a client remembers nothing tha
 from __future__ import annotations
 
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from http.cookiejar import CookieJar
 from typing import NamedTuple
 
 import httpx
+import trio
 
 from engine.drivers.registry.policy import RegistryPolicy, is_insecure, tls_context, trust_state
 from engine.errors import Fault, PortError
@@ -26,6 +28,8 @@ _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 SILENCE_S = 60.0
 """A read without data for this long counts as broken and is repeated (moby waits without limit)."""
 _CONNECT_S = 30.0
+IDLE_CLIENTS_MAX = 16
+"""Each has its own copy of the trusted certificates, about a megabyte, and a server can redirect to any host."""
 
 
 class _NoCookies(CookieJar):
@@ -35,8 +39,9 @@ class _NoCookies(CookieJar):
         """Ignore `Set-Cookie` without parsing it."""
 
 
-class _Client(NamedTuple):
-    client: httpx.AsyncClient
+class _ClientKey(NamedTuple):
+    host: str
+    verify: bool
     trust: tuple[tuple[str, int], ...]
 
 
@@ -46,14 +51,13 @@ class Transport:
     def __init__(self, policy: RegistryPolicy, silence_s: float = SILENCE_S) -> None:
         self.policy = policy
         self._timeout = httpx.Timeout(connect=_CONNECT_S, read=silence_s, write=silence_s, pool=None)
-        self._clients: dict[tuple[str, bool], _Client] = {}
-        self._retired: list[httpx.AsyncClient] = []
-        """Clients with outdated trust settings, whose requests may still be in progress."""
+        self._clients: dict[_ClientKey, httpx.AsyncClient] = {}
+        """The least recently used comes first."""
+        self._requests = Counter[_ClientKey]()
 
     async def aclose(self) -> None:
         clients, self._clients = self._clients, {}
-        retired, self._retired = self._retired, []
-        for client in (*(each.client for each in clients.values()), *retired):
+        for client in clients.values():
             await client.aclose()
 
     @asynccontextmanager
@@ -73,8 +77,11 @@ class Transport:
         sent = dict(headers)
         for _ in range(_REDIRECTS_MAX):
             _check_host(target)
-            client = self._client(_host(target), verify=verify and not is_insecure(self.policy, _host(target)))
-            async with client.stream(method, target, headers=sent, content=content, data=data) as response:
+            host = _host(target)
+            async with (
+                self._client(host, verify=verify and not is_insecure(self.policy, host)) as client,
+                client.stream(method, target, headers=sent, content=content, data=data) as response,
+            ):
                 place = response.headers.get("location")
                 if response.status_code not in _REDIRECTS or not place or method not in ("GET", "HEAD"):
                     yield response
@@ -106,22 +113,31 @@ class Transport:
         async with self.stream(method, url, headers=headers, data=data, content=content, verify=verify) as response:
             return response, await bounded(response, limit)
 
-    def _client(self, host: str, *, verify: bool) -> httpx.AsyncClient:
-        trust = trust_state(self.policy, host)
-        known = self._clients.get((host, verify))
-        if known is not None and known.trust == trust:
-            return known.client
-        client = httpx.AsyncClient(
+    @asynccontextmanager
+    async def _client(self, host: str, *, verify: bool) -> AsyncIterator[httpx.AsyncClient]:
+        """Lend the client for a host. Afterwards, close idle clients beyond the limit, the oldest first."""
+        key = _ClientKey(host, verify, trust_state(self.policy, host))
+        client = self._clients.pop(key, None) or self._new_client(host, verify=verify)
+        self._clients[key] = client
+        self._requests[key] += 1
+        try:
+            yield client
+        finally:
+            self._requests -= Counter([key])
+            idle = [other for other in self._clients if other not in self._requests]
+            surplus = [self._clients.pop(other) for other in idle[:-IDLE_CLIENTS_MAX]]
+            with trio.CancelScope(shield=True):
+                for unused in surplus:
+                    await unused.aclose()
+
+    def _new_client(self, host: str, *, verify: bool) -> httpx.AsyncClient:
+        return httpx.AsyncClient(
             transport=HttpTransport(tls_context(self.policy, host, verify=verify)),
             timeout=self._timeout,
             headers={"User-Agent": self.policy.user_agent, "Accept-Encoding": "identity"},
             cookies=_NoCookies(),
             follow_redirects=False,
         )
-        if known is not None:
-            self._retired.append(known.client)
-        self._clients[host, verify] = _Client(client, trust)
-        return client
 
 
 def _check_host(url: httpx.URL) -> None:

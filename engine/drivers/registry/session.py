@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.values.reference import Reference
 from engine.drivers.ports.registry import Credentials
-from engine.drivers.registry.auth import Challenge, Tokens, challenges
+from engine.drivers.registry.auth import Challenge, Tokens, challenges, forget_oldest
 from engine.drivers.registry.errors import is_tls_failure, refusal, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy, endpoints, is_insecure
@@ -81,6 +81,7 @@ class Session:
                 continue
             if not endpoint.mirror:
                 self._working[domain] = endpoint
+                forget_oldest(self._working)
             return response
         assert trouble is not None
         raise trouble
@@ -146,6 +147,7 @@ class Session:
             if offered:
                 self.tokens.forget()
             offered = self._challenges[endpoint.base] = challenges(response)
+            forget_oldest(self._challenges)
             if not offered:
                 break
         pulling = ask.to_pull and ask.actions == READ
