@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 import tarfile
@@ -53,6 +54,22 @@ CMD ["cat", "/a"]
     write(tmp_path, {"a": "other\n"})
     assert "CACHED" not in build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
     assert engine.out("run", "--rm", "web") == "other\nfor you"
+
+
+def test_a_dockerfile_and_its_ignore_file_are_read_again_at_equal_size_and_time(engine: Engine, tmp_path: Path) -> None:
+    """Folders from `git archive` or Nix have such files, and buildx gives equally named ones the same key."""
+    for number, ignored, copied in ((1, "a", "b"), (2, "b", "a")):
+        files = {
+            "Dockerfile": f"FROM scratch\nCOPY . /{number}",
+            ".dockerignore": f"*\n!{copied}",
+            ignored: "",
+            copied: "",
+        }
+        folder = write(tmp_path / f"variant{number}" / "project", files)
+        for name in files:
+            os.utime(folder / name, (1, 1))
+        build(engine, folder, "-o", str(tmp_path / "out"))
+    assert sorted(path.relative_to(tmp_path / "out").as_posix() for path in tmp_path.glob("out/*/*")) == ["1/b", "2/a"]
 
 
 def test_a_failure_shows_its_place(engine: Engine, tmp_path: Path) -> None:

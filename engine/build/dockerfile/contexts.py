@@ -180,7 +180,7 @@ class Contexts:
         is_whole: bool = False,
         key: str = "",
     ) -> Output:
-        """Return files of the client. is_whole: all files are sent again, not only changed ones."""
+        """Return files of the client. is_whole: a context, of which only changed files are sent again."""
         attributes = {
             "local.session": self._options.get(f"local-sessionid:{source}", self._request.session),
             "local.followpaths": _listed(follow),

@@ -16,7 +16,7 @@ from engine.drivers.ports.build_trees import BuildTrees, Part
 from engine.reactors.build.results import Build
 
 SOURCES_KEPT = 128
-"""A build has three: the Dockerfile, `.dockerignore`, and the context."""
+"""A build has one for each of its contexts and downloads."""
 
 
 class KeptSource(msgspec.Struct, frozen=True, kw_only=True):

@@ -232,7 +232,7 @@ class Sessions:
 
     async def receive(self, build: Build, name: str, vertex: Vertex) -> Result:
         """Return a folder of the client. Only files that changed since the last transfer of the same folder are
-        requested."""
+        requested, unless the source asks for all (`local.differ=none`): a change need not alter size or time."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are received"
         session = await self.named(build, source.attributes.get("local.session", ""))
@@ -248,7 +248,9 @@ class Sessions:
             metadata += grpc.strings(values, field)
         async with self._transfer(session, _FILES, metadata) as peer:
             part, began = self._entropy.hex_id(), self._clock.now_ns()
-            previous = last.part if (last := self.kept.take(build, key)) else None
+            is_incremental = source.attributes.get("local.differ") != "none"
+            last = self.kept.take(build, key) if is_incremental else None
+            previous = last.part if last else None
             build.parts.add(part)
 
             def show(done: int, _total: int, completed: int = 0) -> None:
@@ -264,7 +266,9 @@ class Sessions:
             if received.changed:
                 changed = ChangedFiles(folder=_short(key), count=received.changed, names=received.names)
                 build.changed.append(changed)
-            if received.is_new:
+            if not is_incremental:
+                build.temporary_part(part)
+            elif received.is_new:
                 self.kept.keep(build, key, KeptSource(part=part))
             else:
                 assert previous is not None, "only what was there can be unchanged"
