@@ -86,6 +86,17 @@ def test_a_failure_shows_its_place(engine: Engine, tmp_path: Path) -> None:
     assert ">>> RUNE true" in said and "unknown instruction: RUNE" in said
 
 
+def test_the_end_of_clipped_output_is_shown(engine: Engine, tmp_path: Path) -> None:
+    write(
+        tmp_path,
+        {
+            "Dockerfile": "FROM busybox\nRUN yes $(seq 500) | head -c 3000000; echo the real $((1+1)) >&2; seq 50000; exit 1"
+        },
+    )
+    output = build(engine, tmp_path, check=False).partition("output clipped")[2]
+    assert " 50000\n" in output and "the real 2" in output
+
+
 def test_secrets_are_seen_and_never_kept(engine: Engine, tmp_path: Path) -> None:
     """BLD-11: neither in the image nor in any file of the engine."""
     write(tmp_path, {"Dockerfile": """FROM busybox

@@ -1,7 +1,7 @@
 """The progress of a build: its vertices, their output, transfers and warnings.
 
 Kept in memory as long as the build, so that a client may start to follow at any time. The output of one vertex is
-limited to 2 MiB, as in BuildKit. None of it is in the log.
+limited to 2 MiB, and its end follows when the vertex completes, as in BuildKit. None of it is in the log.
 """
 
 from __future__ import annotations
@@ -10,13 +10,16 @@ from collections.abc import AsyncIterator
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
 from engine.build.dockerfile.interface import LintWarning
 
 OUTPUT_BYTES_MAX = 2 << 20
+TAIL_BYTES = 256 << 10
+"""Of each stream of clipped output."""
 BYTES_MAX = 128 << 20
-"""Of one build. After that only its vertices are shown."""
+"""Of one build. After that only its vertices are shown, and the end of the output of one that fails."""
 BATCH_MAX = 100
 _ITEM_BYTES = 200
 CLIPPED = b"\n[output clipped, log limit 2MiB reached]\n"
@@ -77,25 +80,52 @@ class Progress:
     def __init__(self) -> None:
         self._items: list[Item] = []
         self._written: dict[Digest, int] = {}
+        self._tails: dict[Digest, dict[int, bytearray]] = {}
+        """The latest clipped output of running vertices, by stream."""
         self._more = trio.Event()
         self._ended = trio.Event()
         self.size = 0
         """Bytes of memory, roughly."""
 
     def show(self, item: Item) -> None:
-        if isinstance(item, Output):
-            before = self._written.get(item.vertex, 0)
-            if before > OUTPUT_BYTES_MAX:
+        match item:
+            case Output():
+                self._show_output(item)
+            case VertexShown():
+                if item.completed_at:
+                    self._show_tails(item)
+                self._append(item)
+            case _ if self.size < BYTES_MAX:
+                self._append(item)
+
+    def _show_output(self, output: Output) -> None:
+        if output.vertex not in self._tails:
+            written = self._written.get(output.vertex, 0)
+            room = max(0, min(OUTPUT_BYTES_MAX - written, BYTES_MAX - self.size))
+            if output.weight <= room:
+                self._written[output.vertex] = written + output.weight
+                self._append(output)
                 return
-            self._written[item.vertex] = after = before + item.weight
-            if after > OUTPUT_BYTES_MAX:
-                item = msgspec.structs.replace(item, data=item.data[: OUTPUT_BYTES_MAX - before] + CLIPPED)
-        size = _ITEM_BYTES + (len(item.data) if isinstance(item, Output) else 0)
-        if isinstance(item, Warned):
-            size += len(repr(item))
-        if self.size + size > BYTES_MAX and not isinstance(item, VertexShown):
-            return
-        self.size += size
+            self._tails[output.vertex] = {}
+            self._append(replace(output, data=output.data[:room] + CLIPPED))
+            output = replace(output, data=output.data[room:])
+        tail = self._tails[output.vertex].setdefault(output.stream, bytearray())
+        tail += output.data
+        del tail[:-TAIL_BYTES]
+
+    def _show_tails(self, vertex: VertexShown) -> None:
+        """Show the end of clipped output, which usually says why a step has failed. Stderr comes last."""
+        tails = self._tails.pop(vertex.digest, {})
+        if self.size < (2 * BYTES_MAX if vertex.error else BYTES_MAX):
+            for stream, tail in sorted(tails.items()):
+                self._append(Output(vertex=vertex.digest, stream=stream, data=bytes(tail), at=vertex.completed_at))
+
+    def _append(self, item: Item) -> None:
+        self.size += _ITEM_BYTES
+        if isinstance(item, Output):
+            self.size += len(item.data)
+        elif isinstance(item, Warned):
+            self.size += len(repr(item))
         self._items.append(item)
         self._wake()
 

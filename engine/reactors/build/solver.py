@@ -117,10 +117,9 @@ class _Run:
             build.progress.show(replace(output, vertex=digest))
 
     def write(self, output: Output) -> None:
-        if self._written_bytes > OUTPUT_BYTES_MAX:
-            return
-        self._written_bytes += output.weight
-        self._written.append(output)
+        if self._written_bytes <= OUTPUT_BYTES_MAX:
+            self._written_bytes += output.weight
+            self._written.append(output)
         for build, digest in self.builds:
             build.progress.show(replace(output, vertex=digest))
 
