@@ -87,14 +87,22 @@ def test_a_failure_shows_its_place(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_the_end_of_clipped_output_is_shown(engine: Engine, tmp_path: Path) -> None:
-    write(
-        tmp_path,
-        {
-            "Dockerfile": "FROM busybox\nRUN yes $(seq 500) | head -c 3000000; echo the real $((1+1)) >&2; seq 50000; exit 1"
-        },
-    )
+    script = "yes $(seq 500) | head -c 3000000; echo the real $((1+1)) >&2; seq 50000; exit 1"
+    write(tmp_path, {"Dockerfile": f"FROM busybox\nRUN {script}"})
     output = build(engine, tmp_path, check=False).partition("output clipped")[2]
     assert " 50000\n" in output and "the real 2" in output
+
+
+@pytest.mark.parametrize(
+    "dockerfile",
+    [
+        "FROM busybox\nCOPY --link --chown=nobody Dockerfile /",
+        "FROM busybox\nADD --link --chown=1:nogroup Dockerfile /",
+        "FROM scratch\nCOPY --chown=app:app Dockerfile /",
+    ],
+)
+def test_an_owner_that_cannot_be_looked_up_is_refused(engine: Engine, tmp_path: Path, dockerfile: str) -> None:
+    assert "use a numeric id" in build(engine, write(tmp_path, {"Dockerfile": dockerfile}), check=False)
 
 
 def test_secrets_are_seen_and_never_kept(engine: Engine, tmp_path: Path) -> None:

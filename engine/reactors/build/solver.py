@@ -30,7 +30,7 @@ from engine.build.cache_format import bases
 from engine.build.dockerfile.interface import DockerfileError
 from engine.build.graph import Graph, Vertex
 from engine.build.keys import Ingredients, Key, recipe, settings
-from engine.build.operations import NONE, Exec, Source
+from engine.build.operations import NONE, Exec, File, Source
 from engine.build.operations import Build as Nested
 from engine.build.redaction import without_arguments
 from engine.drivers.ports.build_trees import BuildTrees, Tree, is_layer
@@ -48,6 +48,7 @@ from engine.reactors.build.steps import (
     Steps,
     Task,
     check_entitlements,
+    check_owners,
     cleared_caches,
     needs_its_client,
     network_of,
@@ -260,6 +261,8 @@ class Solver:
         build, digest = visit.build, visit.vertex.digest
         if isinstance(visit.vertex.operation, Exec):
             check_entitlements(visit.vertex.operation, build.settings.entitlements)
+        elif isinstance(visit.vertex.operation, File):
+            check_owners(visit.vertex.operation)
         solved = await self._keyed(visit)
         step = solved.step
         build.keys[digest] = step.key

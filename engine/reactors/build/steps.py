@@ -395,6 +395,20 @@ def check_entitlements(operation: Exec, given: frozenset[str]) -> None:
             raise Rejected(Reason.FORBIDDEN, f"{wanted} is not allowed")
 
 
+def check_owners(operation: File) -> None:
+    """Raises Rejected(INVALID) for an owner's name without a tree to look it up in."""
+    for action in operation.actions:
+        change = action.copy or action.mkfile or action.mkdir or action.symlink
+        owner = change.owner if change else None
+        for user in (owner.user, owner.group) if owner else ():
+            if user is not None and user.by_name is not None and user.by_name.input == NONE:
+                raise Rejected(
+                    Reason.INVALID,
+                    f'invalid user index: -1: cannot look up "{user.by_name.name}", because a step with --link or '
+                    "at the start of a stage FROM scratch has no /etc/passwd and /etc/group: use a numeric id",
+                )
+
+
 def _proxies(given: ProxyEnv | None) -> tuple[str, ...]:
     """Return each in upper and lower case."""
     if given is None:
