@@ -137,6 +137,8 @@ def _of_others(event: Event) -> str:
             return f"added{f' by {event.origin}' if event.origin else ''}, layers: {len(event.layers)}"
         case image.ImageBuilt():
             return f"made by the build {event.build}"
+        case image.ImageFetchedForBuild():
+            return f"fetched by a build as {familiar(event.base.reference)}"
         case image.ImageTagged():
             return f"tagged {familiar(event.reference)}"
         case image.ImageUntagged():

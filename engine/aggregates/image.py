@@ -19,6 +19,7 @@ from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected,
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.platform import Platform
+from engine.aggregates.values.reference import parse as parse_reference
 
 BUILDS_KEPT = 16
 """Every build from the cache has the same image as its result, so the state has only the first and the newest."""
@@ -31,6 +32,22 @@ class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
     chain_id: ChainID
     blob: Descriptor
     size: int
+
+
+class BaseImage(msgspec.Struct, frozen=True, kw_only=True):
+    """What a build asked a registry for when it got an image.
+
+    reference: canonical. digest: what the reference stood for, the digest of a manifest or an index.
+    """
+
+    reference: str
+    platform: Platform
+    digest: Digest
+    fetched_at: int
+
+    @property
+    def repository_digest(self) -> str:
+        return f"{parse_reference(self.reference).repository}@{self.digest}"
 
 
 class ImageCommand(Command, frozen=True, kw_only=True):
@@ -78,6 +95,12 @@ class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
     """reference: `docker.io/library/alpine@sha256:...`, the digest that this repository has for the image."""
 
     reference: str
+
+
+class RecordBaseImage(ImageCommand, frozen=True, kw_only=True):
+    """A build has fetched the image. That gives it no name, so the next build asks the registry again."""
+
+    base: BaseImage
 
 
 class RecordIndex(ImageCommand, frozen=True, kw_only=True):
@@ -159,6 +182,13 @@ class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
     reference: str
 
 
+class ImageFetchedForBuild(Event, frozen=True, kw_only=True):
+    """A build has fetched the image from a registry, without giving it a name."""
+
+    NAME: ClassVar[str] = "image.fetched_for_build"
+    base: BaseImage
+
+
 class ImageIndexed(Event, frozen=True, kw_only=True):
     """The image is part of an index. The fields are those of `Membership`."""
 
@@ -202,6 +232,7 @@ ImageEvent = (
     | ImageTagged
     | ImageUntagged
     | RepositoryDigestRecorded
+    | ImageFetchedForBuild
     | ImageIndexed
     | LayerCompressed
     | ImageNoted
@@ -222,6 +253,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageFetchedForBuild): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageIndexed): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, LayerCompressed): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageNoted): (ImageStatus.READY, "user"),
@@ -245,7 +277,8 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     """references: tags; repository_digests: `repo@digest`; both canonical. tagged_at: time of the newest tag.
     compressed: for layers stored uncompressed, the compressed blob for registries, by the digest of the uncompressed
     one. indexes: the indexes that contain the image, by digest. tagged_indexes: tags that refer to one of these
-    indexes. sources: all repository digests that it ever had. builds: references and times, oldest first."""
+    indexes. sources: all repository digests that it ever had. builds: references and times, oldest first. bases: the
+    latest fetch by a build for each reference and platform."""
 
     image_id: ImageID
     status: ImageStatus = ImageStatus.ABSENT
@@ -265,6 +298,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     tagged_indexes: Mapping[str, Digest] = {}
     sources: frozenset[str] = frozenset()
     builds: tuple[tuple[str, int], ...] = ()
+    bases: tuple[BaseImage, ...] = ()
 
     @property
     def size(self) -> int:
@@ -340,6 +374,9 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
         case RepositoryDigestRecorded():
             new = {event.reference}
             return replace(state, repository_digests=state.repository_digests | new, sources=state.sources | new)
+        case ImageFetchedForBuild(base=base):
+            earlier = (old for old in state.bases if (old.reference, old.platform) != (base.reference, base.platform))
+            return replace(state, bases=(*earlier, base), sources=state.sources | {base.repository_digest})
         case ImageIndexed():
             member = Membership(
                 index=event.index, manifest=event.manifest, layers=event.layers, attestations=event.attestations
@@ -366,6 +403,7 @@ ImageCommands = (
     | TagImage
     | UntagImage
     | RecordRepositoryDigest
+    | RecordBaseImage
     | RecordIndex
     | RecordCompressedLayer
     | RequireImage
@@ -395,6 +433,10 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             known = command.reference in state.repository_digests
             return () if known else (RepositoryDigestRecorded(reference=command.reference),)
+        case RecordBaseImage():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            return (ImageFetchedForBuild(base=command.base),)
         case RecordIndex():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")

@@ -12,13 +12,14 @@ from engine.drivers.ports.registry import Credentials
 class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
     """`docker pull`. platform: None selects the host's, and accepts any platform of an image without an index.
     all_tags: pull all tags of the repository. is_preferred: an image without an index may also have another
-    platform."""
+    platform. is_base: a build needs the image, which gets no name."""
 
     reference: Reference
     platform: Platform | None = None
     credentials: Credentials | None = None
     all_tags: bool = False
     is_preferred: bool = False
+    is_base: bool = False
 
 
 class PushRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ Lookup order (IMG-10): full id, then name[:tag] or name@digest, then unique id p
 from __future__ import annotations
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import DECIDER, ImageState, ImageStatus
+from engine.aggregates.image import DECIDER, BaseImage, ImageState, ImageStatus
 from engine.aggregates.values import regexp
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.platform import Platform, fallbacks
@@ -121,6 +121,19 @@ class Images(States[ImageState]):
             f"image with reference {text} was found but its platform ({state.platform}) does not match the specified "
             f"platform ({wanted})",
         )
+
+    def last_base(self, reference: Reference, platform: Platform) -> tuple[ImageState, BaseImage] | None:
+        """Return the image that a build last fetched for a reference and a platform, if it still exists."""
+        name = f"{reference.repository}@{reference.digest}" if reference.digest else str(reference)
+        candidates = (
+            (state, base)
+            for state in self
+            for base in state.bases
+            if state.status is ImageStatus.READY
+            and base.platform == platform
+            and name in (base.reference, base.repository_digest)
+        )
+        return max(candidates, key=lambda candidate: candidate[1].fetched_at, default=None)
 
     def main_index(self, state: ImageState) -> Digest:
         """Return the index that the image's names stand for, or "". If there are several, the first name decides."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import tarfile
 import urllib.request
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from tests.support.actions_cache import TOKEN, running_actions_cache
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
-from tests.support.images import digest
+from tests.support.images import digest, image_of, layer_of
 from tests.support.neighbour_host import standing_in
 from tests.support.registry import running_registry
 
@@ -291,3 +292,27 @@ def test_an_output_that_cannot_be_written_fails_the_build(
     engine: Engine, tmp_path: Path, option: str, words: str
 ) -> None:
     assert words in build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY . .\n"}), option, check=False)
+
+
+def test_a_base_image_is_looked_up_again_unless_the_user_has_named_one(engine: Engine, tmp_path: Path) -> None:
+    def version(*options: str) -> str:
+        engine.cli("build", *options, "-o", f"type=tar,dest={tmp_path}/out.tar", str(tmp_path / "context"))
+        return subprocess.check_output(("tar", "-xOf", tmp_path / "out.tar", "version"), text=True)
+
+    def publish(number: int) -> None:
+        registry.push("base", "latest", image_of(layer_of({"version": b"%d" % number})))
+
+    with standing_in(engine.name), running_registry(tmp_path / "registry") as registry:
+        base, images = f"{registry.address}/base", engine.out("images", "-q")
+        write(tmp_path / "context", {"Dockerfile": f"FROM {base}"})
+        for number in (1, 2, 1):
+            publish(number)
+            assert version() == str(number)
+        assert engine.out("images", "-q") == images
+        engine.cli("pull", base)
+        publish(3)
+        assert (version(), version("--pull"), version()) == ("1", "3", "1")
+        engine.cli("rmi", base)
+    engine.restart()
+    assert version() == "3", "without a network"
+    assert engine.cli("build", "--pull", str(tmp_path / "context"), check=False).returncode

@@ -98,6 +98,7 @@ def filtered(context: ApiContext, filters: Filters, *, every: bool) -> list[Imag
         and prune_label_match(filters, state.labels)
         and (dangling is None or dangling == (not state.references and not context.views.images.is_part(state)))
         and (every or _named(state) or not (state.image_id in parents or context.views.images.is_part(state)))
+        and (every or dangling or _named(state) or not state.bases)
     ]
     if "reference" in filters:
         matches = _reference_matcher(filters.get("reference"))

@@ -77,6 +77,11 @@ class Registry(Protocol):
         NOT_FOUND, UNAUTHORIZED, FORBIDDEN, UNAVAILABLE (registry down)."""
         ...
 
+    async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
+        """Return the digest that the registry gives for a tag, or "" if it gives none. Docker Hub does not count this
+        as a pull. Raises PortError like `manifest`."""
+        ...
+
     def blob(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
     ) -> AsyncIterator[bytes]:

@@ -64,15 +64,7 @@ class RegistryClient:
     async def manifest(
         self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
     ) -> RemoteManifest:
-        wanted = reference.digest or reference.tag or "latest"
-        ask = Ask(
-            reference=reference,
-            path=f"/v2/{reference.path}/manifests/{wanted}",
-            operation="pull manifest",
-            credentials=credentials,
-            headers={"Accept": _ACCEPT},
-            to_pull=to_pull,
-        )
+        ask = _manifest_request(reference, credentials, "GET", to_pull=to_pull)
         response, body = await self._read(ask, MANIFEST_BYTES_MAX)
         media_type = response.headers.get("content-type", "").partition(";")[0].strip()
         found = descriptor_of(body, media_type)
@@ -82,6 +74,10 @@ class RegistryClient:
         ):
             raise PortError("pull manifest", f"manifest verification failed for digest {promised}", fault=Fault.INVALID)
         return RemoteManifest(descriptor=found, body=body)
+
+    async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
+        response, _ = await self._read(_manifest_request(reference, credentials, "HEAD"), MANIFEST_BYTES_MAX)
+        return str(response.headers.get("docker-content-digest", ""))
 
     async def blob(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
@@ -208,3 +204,17 @@ class RegistryClient:
                     raise self._session.translated(error, ask) from error
             await trio.sleep(self._backoff_s[attempt])
         raise AssertionError("the last attempt returns or raises")
+
+
+def _manifest_request(
+    reference: Reference, credentials: Credentials | None, method: str, *, to_pull: bool = True
+) -> Ask:
+    return Ask(
+        reference=reference,
+        method=method,
+        path=f"/v2/{reference.path}/manifests/{reference.digest or reference.tag or 'latest'}",
+        operation="pull manifest",
+        credentials=credentials,
+        headers={"Accept": _ACCEPT},
+        to_pull=to_pull,
+    )

@@ -92,10 +92,12 @@ class Pin(msgspec.Struct, frozen=True, kw_only=True):
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The client's settings besides the graph. network: of steps that name none. pull: ask the registry for existing
-    images. cache_from: images; only results of their steps may be used; None for all."""
+    images. cache_from: images; only results of their steps may be used; None for all. tags_bases: a base image
+    that is pulled gets its name, as with Docker's classic builder."""
 
     network: str = ""
     pull: bool = False
+    tags_bases: bool = False
     cache_from: tuple[ImageID, ...] | None = None
     entitlements: frozenset[str] = frozenset()
     credentials: Mapping[str, Credentials] = {}
@@ -159,8 +161,8 @@ class Build:
         """Steps from the cache that are not in the log yet."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
-        self.resolved: dict[tuple[str, ImagePlatform], ImageID] = {}
-        """The image that was pulled for a name and a platform, the same for all stages."""
+        self.resolved: dict[tuple[str, ImagePlatform], tuple[ImageID, str]] = {}
+        """The image and the digest that a registry gave for a name and a platform, the same for all stages."""
         self.vertices: dict[Digest, Once[Result]] = {}
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""

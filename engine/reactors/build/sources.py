@@ -25,7 +25,7 @@ from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.build.operations import Platform as WirePlatform
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
-from engine.errors import PortError
+from engine.errors import Fault, PortError
 from engine.planning.image_requests import PullRequest
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.results import Build, Imported, Pin, Result, Shown, together
@@ -70,7 +70,7 @@ class Sources:
         build.pins[vertex.digest] = Pin(vertex=vertex)
         kind, _, name = source.identifier.partition("://")
         if kind == IMAGE:
-            return await self._image(name, build, vertex)
+            return await self._image(name, source, build, vertex)
         if (layout := layout_of(source)) is not None:
             return await self._from_layout(name, layout, build, vertex)
         if kind == LOCAL and name in build.contexts:
@@ -91,17 +91,18 @@ class Sources:
         await self._trees.edit(part, (), [FileAction(input=NONE, copy=everything)], [tree])
         return Result(outputs=((part,),))
 
-    async def _image(self, name: str, build: Build, vertex: Vertex) -> Result:
+    async def _image(self, name: str, source: Source, build: Build, vertex: Vertex) -> Result:
         """An image is identified by the contents of its layers: its manifest does not affect a step."""
         if name == SCRATCH:
             return Result(outputs=((),), key=source_ingredients(vertex, "").key)
         wanted = _own(vertex.platform or build.settings.platform)
         shown = Shown(build.progress, vertex.digest, self._context.clock)
-        state = await self._present(name, build, wanted, shown)
+        mode = source.attributes.get("image.resolvemode", "")
+        state, digest = await self._present(name, build, wanted, shown, mode)
         await build.hold.add(state.blobs, state.chain)
-        state = await self._present(name, build, wanted, shown)  # a removal may have come first
+        state, digest = await self._present(name, build, wanted, shown, mode)  # a removal may have come first
         build.keys[vertex.digest] = state.image_id
-        return _stacked(build, vertex, state.layers, _digest_in(state, parse_reference(name)) or state.image_id)
+        return _stacked(build, vertex, state.layers, digest or state.image_id)
 
     async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
         """The layers belong to no image, so they are discarded after the build unless its result has them."""
@@ -152,34 +153,78 @@ class Sources:
         if query.layout is not None:
             *_, config = await self._in_layout(name, query.layout, build, query.platform)
             return ResolvedImage(reference=name, digest=parse_reference(name).digest, config=config)
-        state = await self._present(name, build, _own(query.platform), shown, query.mode)
+        state, digest = await self._present(name, build, _own(query.platform), shown, query.mode)
         assert state.config is not None, "an image that is there has a configuration"
         config = await self._content.blobs.read(state.config.digest)
-        return ResolvedImage(reference=name, digest=_digest_in(state, parse_reference(name)), config=config)
+        return ResolvedImage(reference=name, digest=digest, config=config)
 
-    async def _present(self, name: str, build: Build, platform: Platform, shown: Shown, mode: str = "") -> ImageState:
-        """Return the image with a name or digest. It is pulled if it is missing, or if the newest is requested."""
-        resolved = self._context.views.images.get(build.resolved.get((name, platform), ImageID("")))
-        if resolved is not None:
-            return resolved
-        pull = mode == "pull" or build.settings.pull
-        found = None if pull else self._local(name, platform)
-        if found is not None:
-            return found
+    async def _present(
+        self, name: str, build: Build, platform: Platform, shown: Shown, mode: str
+    ) -> tuple[ImageState, str]:
+        """Return the image for a name, and its digest in the name's repository ("" if it was never in a registry).
+
+        An image to which the user has given the name wins. Otherwise the registry decides.
+
+        Args:
+            mode: BuildKit's resolve mode. `pull` asks the registry in any case; the others mean the same here.
+        """
+        if mode not in ("", "default", "pull", "local"):
+            raise Rejected(Reason.INVALID, f"invalid resolvemode: {mode}")
+        image_id, digest = build.resolved.get((name, platform), (ImageID(""), ""))
+        if (state := self._context.views.images.get(image_id)) is not None:
+            return state, digest
         reference = parse_reference(name).with_default_tag()
+        must_ask = (mode == "pull" or build.settings.pull) and not reference.digest
+        if not must_ask and (state := self._local(name, platform)) is not None:
+            return state, _digest_in(state, reference)
+        current = await self._last_base(reference, build, platform, shown, must_ask)
+        state, digest = current or await self._pull(reference, build, platform, shown, must_ask)
+        build.resolved[name, platform] = state.image_id, digest
+        return state, digest
+
+    async def _last_base(
+        self, reference: Reference, build: Build, platform: Platform, shown: Shown, must_ask: bool
+    ) -> tuple[ImageState, str] | None:
+        """Return what an earlier build has fetched, if the registry still has the same or cannot be reached."""
+        last = self._context.views.images.last_base(reference, platform)
+        if last is None or (build.settings.tags_bases and not reference.digest):
+            return None
+        state, base = last
+        if reference.digest:
+            return state, base.digest
         credentials = await self.credentials(build, reference)
-        wanted = PullRequest(reference=reference, platform=platform, credentials=credentials, is_preferred=True)
         try:
-            image_id = await self._images.pull(wanted, shown.transfer, build.cause)
+            digest = await self._context.ports.registry.manifest_digest(reference, credentials)
         except PortError as error:
-            if pull or self._context.views.images.lookup(name) is None:
+            if error.fault is not Fault.UNAVAILABLE or must_ask:
+                return None  # the pull reports it, with the registry's message
+            warning = f"WARNING: using the {reference.familiar} that an earlier build has fetched: {error.message}\n"
+            shown.write(2, warning.encode())
+            return state, base.digest
+        return (state, base.digest) if digest == base.digest else None
+
+    async def _pull(
+        self, reference: Reference, build: Build, platform: Platform, shown: Shown, must_ask: bool
+    ) -> tuple[ImageState, str]:
+        images = self._context.views.images
+        request = PullRequest(
+            reference=reference,
+            platform=platform,
+            credentials=await self.credentials(build, reference),
+            is_preferred=True,
+            is_base=not build.settings.tags_bases,
+        )
+        try:
+            state = images.get(await self._images.pull(request, shown.transfer, build.cause))
+        except PortError as error:
+            if must_ask or images.lookup(str(reference)) is None:
                 raise
             raise PortError("pull", f"the local image has no {platform}: {error.message}", fault=error.fault) from error
-        build.resolved[name, platform] = image_id
-        state = self._context.views.images.get(image_id)
         if state is None:
-            raise Rejected(Reason.NOT_FOUND, f"No such image: {name}")
-        return state
+            raise Rejected(Reason.NOT_FOUND, f"No such image: {reference}")
+        if request.is_base and (last := images.last_base(reference, platform)) is not None:
+            return last[0], last[1].digest
+        return state, _digest_in(state, reference)
 
     def _local(self, name: str, platform: Platform) -> ImageState | None:
         images = self._context.views.images

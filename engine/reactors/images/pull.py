@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.image import AddImage, ImageLayer, ImageState, ImageStatus
+from engine.aggregates.decider import Cause, Command, Reason, Rejected
+from engine.aggregates.image import AddImage, BaseImage, ImageLayer, ImageState, ImageStatus, RecordBaseImage
 from engine.aggregates.transfer import ReportTransferDone
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ImageID
@@ -108,19 +108,20 @@ class Pulls:
         async with self._holds.hold() as hold:
             image = await self._image(request, resolved, hold, transfer, emit)
             image_id = image.image_id
-            names = () if reference.digest else (reference,)
             digest = resolved.top.descriptor.digest
             fresh = self._is_news(image_id, reference, resolved)
             ended = superseded(self._context, "pull", str(reference))
+            also: list[Command] = [ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)), *ended]
+            if request.is_base:
+                platform = request.platform or self._host
+                base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)
+                also.insert(0, RecordBaseImage(image_id=image_id, base=base))
             await self._additions.add(
                 image,
                 cause=transfer.cause,
-                names=names,
-                repository_digests=(replace(repository, digest=digest),),
-                also=(
-                    ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)),
-                    *ended,
-                ),
+                names=() if request.is_base or reference.digest else (reference,),
+                repository_digests=() if request.is_base else (replace(repository, digest=digest),),
+                also=also,
                 belonging=resolved.belonging,
             )
             if ended:
