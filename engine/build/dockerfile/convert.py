@@ -225,7 +225,7 @@ def _expose(context: Applying, instruction: Expose) -> None:
     words: list[str] = []
     for port in instruction.ports:
         words += context.conversion.expand(port, context.state.environment).words
-    ports = exposed_ports(words, context)
+    ports = exposed_ports(words, context.linter, context.ranges, context.conversion.spend)
     context.state.image.ports |= dict.fromkeys(ports)
     context.record(f"EXPOSE [{' '.join(ports)}]")
 

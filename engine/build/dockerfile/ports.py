@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from engine.aggregates.values import regexp
 from engine.build.dockerfile import lint
-from engine.build.dockerfile.applying import Applying
-from engine.build.dockerfile.errors import Fault
+from engine.build.dockerfile.errors import Fault, Ranges
+from engine.build.dockerfile.lint import Linter
 from engine.build.dockerfile.text import quoted
 
 PORT_MAX = 65_535
 _LENGTH = len("65535/tcp")
 
 
-def exposed_ports(words: Iterable[str], context: Applying) -> tuple[str, ...]:
-    """`8000-8002/udp` means three ports. Raises Fault."""
-    linter, ranges = context.linter, context.ranges
+def exposed_ports(
+    words: Iterable[str], linter: Linter, ranges: Ranges, spend: Callable[[int, Ranges], None]
+) -> tuple[str, ...]:
+    """`8000-8002/udp` means three ports. spend: gets their length before they are listed. Raises Fault."""
     listed: list[str] = []
     for word in words:
         address, host_port, port = _parts(word)
@@ -36,7 +37,7 @@ def exposed_ports(words: Iterable[str], context: Applying) -> tuple[str, ...]:
             host = _range(host_port, "hostPort")
             if last != first and last - first != host[1] - host[0]:
                 raise Fault(f"invalid ranges specified for container and host Ports: {number} and {host_port}")
-        context.conversion.spend((last + 1 - first) * _LENGTH, ranges)
+        spend((last + 1 - first) * _LENGTH, ranges)
         listed += [f"{one}/{protocol.lower() or 'tcp'}" for one in range(first, last + 1)]
     return tuple(listed)
 

@@ -26,10 +26,10 @@ from engine.aggregates.values.commit import CommitRequest
 from engine.aggregates.values.config import ContainerConfig
 from engine.aggregates.values.descriptor import DOCKER_CONFIG, descriptor_of
 from engine.aggregates.values.ids import DiffID, ImageID
-from engine.aggregates.values.instructions import apply_instructions
 from engine.aggregates.values.layers import chain_id
 from engine.aggregates.values.manifest import parse_image_config
 from engine.aggregates.values.rfc3339 import fixed_time_of
+from engine.build.dockerfile.changes import apply_changes
 from engine.drivers.ports.storage import ImportedLayer
 from engine.reactors.base import ReactorContext
 from engine.reactors.images.additions import Additions
@@ -63,7 +63,7 @@ class Commits:
         or PortError; then nothing is left."""
         parent = self._parent(state)
         own = self._config_of(state)
-        config = inherit(apply_instructions(request.config or own, request.changes), own)
+        config = inherit(apply_changes(request.config or own, request.changes), own)
         commit_id = self._context.entropy.hex_id()
         begin = c.CommitContainer(
             container_id=state.container_id,

@@ -18,10 +18,10 @@ from engine.aggregates.transfer import ReportTransferDone
 from engine.aggregates.values.config import ContainerConfig
 from engine.aggregates.values.descriptor import DOCKER_CONFIG, Descriptor, descriptor_of
 from engine.aggregates.values.ids import ChainID, DiffID, ImageID, short
-from engine.aggregates.values.instructions import apply_instructions
 from engine.aggregates.values.manifest import ImageIndex, parse_image_config, parse_manifest
 from engine.aggregates.values.platform import Platform, fallbacks
 from engine.aggregates.values.reference import Reference, parse
+from engine.build.dockerfile.changes import apply_changes
 from engine.drivers.ports.storage import LoadedImage, LoadedLayer
 from engine.planning.image_requests import ImportRequest, LoadRequest
 from engine.reactors.base import ReactorContext
@@ -72,7 +72,7 @@ class Loads:
 
     async def import_image(self, archive: AsyncIterator[bytes], request: ImportRequest, cause: Cause) -> ImageID:
         """Create an image with one layer from a tar of a root file system. Raises Rejected(INVALID), PortError."""
-        config = apply_instructions(ContainerConfig(), request.changes)
+        config = apply_changes(ContainerConfig(), request.changes)
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
             layer = await self._archives.import_layer(archive, hold.add)

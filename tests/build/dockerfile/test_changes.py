@@ -6,11 +6,11 @@ import pytest
 
 from engine.aggregates.decider import Rejected
 from engine.aggregates.values.config import ContainerConfig, HealthConfig
-from engine.aggregates.values.instructions import apply_instructions
+from engine.build.dockerfile.changes import apply_changes
 
 
 def after(*instructions: str, config: ContainerConfig | None = None) -> ContainerConfig:
-    return apply_instructions(config or ContainerConfig(), instructions)
+    return apply_changes(config or ContainerConfig(), instructions)
 
 
 def test_commands_have_a_list_form_and_a_shell_form() -> None:
@@ -24,6 +24,19 @@ def test_environment_is_set_replaced_and_expanded() -> None:
     config = after("ENV A=1 B='two words' C=\"$A x\"", "ENV A=3", "ENV OLD the old form", "ENV P=${PATH:-/bin}:/x")
     assert config.env == ("A=3", "B=two words", "C= x", "OLD=the old form", "P=/bin:/x")
     assert after("ENV D=${A}-$A", config=config).env[-1] == "D=3-3"  # type: ignore[index]  # it is set
+
+
+def test_values_are_expanded_as_in_a_dockerfile() -> None:
+    config = after('ENV B=b.txt Q="it\'s"', "LABEL stem=${B%.txt} default=${U-d} twice=$Q$Q quoted=\"'$B'\"")
+    assert config.labels == {"stem": "b", "default": "d", "twice": "it'sit's", "quoted": "'b.txt'"}
+    assert after("ENV D=/data", 'VOLUME ["$D"]').volumes == {"/data": {}}
+    assert after("LABEL a=1 \\\n  b=2").labels == {"a": "1", "b": "2"}
+
+
+def test_an_entrypoint_drops_only_an_inherited_command() -> None:
+    old = ContainerConfig(cmd=("old",))
+    assert after('ENTRYPOINT ["init"]', config=old).cmd is None
+    assert after('CMD ["new"]', 'ENTRYPOINT ["init"]', config=old).cmd == ("new",)
 
 
 def test_labels_ports_volumes_and_the_rest() -> None:
@@ -51,12 +64,11 @@ def test_health_checks() -> None:
     [
         ("RUN make", "RUN is not a valid change command"),
         ("FROM scratch", "FROM is not a valid change command"),
-        ("CMD", "CMD requires at least one argument"),
-        ("EXPOSE http", "invalid start port 'http'"),
-        ("EXPOSE 70000", "invalid start port '70000'"),
+        ("ENV a=x" + "\nENV a=$a$a" * 19 + "\nLABEL b=$a" * 9, "expand to more than"),
+        ("EXPOSE http", "invalid containerPort: http"),
+        ("EXPOSE 70000", "invalid containerPort: 70000"),
         ("STOPSIGNAL SIGNOTHING", "invalid signal: SIGNOTHING"),
         ("ENV a=b c", "can't find = in"),
-        ("USER a b", "USER requires exactly one argument"),
         ("ONBUILD FROM x", "isn't allowed as an ONBUILD trigger"),
         ("HEALTHCHECK RUN x", 'Unknown type "RUN" in HEALTHCHECK (try CMD)'),
         ("HEALTHCHECK --interval=1us CMD x", "cannot be less than 1ms"),
