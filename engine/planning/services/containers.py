@@ -112,6 +112,12 @@ def with_addresses(config: EndpointConfig, addresses: Sequence[str]) -> Endpoint
     return replace(config, ipam_config=replace(ipam, ipv4_address=addresses[0], ipv6_address="".join(addresses[1:])))
 
 
+def has_other_addresses(container: ContainerState, task: TaskState) -> bool:
+    """Whether a container was made for another assignment of its task, which a restore from a backup has undone."""
+    configured = {ipam.ipv4_address for network in container.networks if (ipam := network.config.ipam_config)}
+    return bool(configured) and any(addresses[0] not in configured for addresses in task.addresses.values())
+
+
 def container_request(
     task: TaskState, spec: ServiceSpec, endpoints: Mapping[str, EndpointConfig], files: Mapping[str, str]
 ) -> Request:

@@ -141,10 +141,14 @@ class Draft:
             self._commands.append(command)
 
     def create(self, slot: str, desired: Phase, origin: TaskOrigin) -> None:
-        """Make a task of the current spec. Its id follows from its number, so every leader makes the same one."""
+        """Make a task of the current spec.
+
+        Its id follows from its number and the time. The number alone would repeat after a restore from a backup, and a
+        node would take the task for one that it has already run.
+        """
         self._new_tasks += 1
         service, serial = self.service, self._basis.tasks_made + self._new_tasks
-        task_id = TaskID(new_id(hashlib.sha256(f"{service.id}/{serial}".encode()).digest()[:ID_BYTES]))
+        task_id = TaskID(new_id(hashlib.sha256(f"{service.id}/{serial}/{self.now}".encode()).digest()[:ID_BYTES]))
         self.slots.setdefault(slot, {})[task_id] = TaskState(id=task_id)
         self.apply(
             slot,

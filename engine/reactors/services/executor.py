@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
+from engine.aggregates.container.events import ContainerStopRequested
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState, stop_deadline
 from engine.aggregates.decider import Cause, Rejected
@@ -33,6 +34,7 @@ from engine.planning import transactions
 from engine.planning.image_requests import PullRequest
 from engine.planning.services.containers import (
     container_request,
+    has_other_addresses,
     observe,
     task_endpoints,
     task_files,
@@ -54,6 +56,7 @@ DRAIN_S = 2.0
 PREPARING_MAX = 8
 REGISTRY_S = 5.0
 """A task whose image is here waits this long for the first answer of its registry."""
+_ACTOR = "reactor:agent"
 
 
 class Executor:
@@ -129,6 +132,9 @@ class Executor:
             self._rejections.pop(task_id, None)
             await remove_task(self._context, task_id)
             return
+        if item.task.occupies and has_other_addresses(container, item.task):
+            await remove_task(self._context, task_id)
+            container = self._context.container(container.container_id)
         task, seen = item.task, self._observe(item.task, container)
         if seen.phase is Phase.RUNNING:
             warning = task.seen.error if task.is_running else await self._collision(task)
@@ -158,7 +164,10 @@ class Executor:
         if task.is_running and container.alive and container.health.status is HealthStatus.UNHEALTHY:
             return replace(task.seen, is_unhealthy=True)
         if exists:
-            return observe(container, is_wanted=task.is_wanted)
+            seen = observe(container, is_wanted=task.is_wanted)
+            if seen.phase is Phase.COMPLETE and not task.has_ended and self._was_interrupted(container):
+                return replace(seen, phase=Phase.FAILED, error="task: its node has stopped it")
+            return seen
         if not task.is_wanted:
             return Observation(phase=Phase.SHUTDOWN)
         if plugin := self._plugin_of(task):
@@ -166,6 +175,18 @@ class Executor:
         if task.seen.has_container:
             return Observation(phase=Phase.FAILED, error=f"No such container: {container.container_id}")
         return Observation(phase=Phase.PREPARING)
+
+    def _was_interrupted(self, container: ContainerState) -> bool:
+        """Whether the engine has stopped a container, whose exit code 0 then does not mean that its work is done.
+
+        The swarm may still want the task: the engine has shut down, or the swarm was restored from a backup that is
+        older than the order to stop.
+        """
+        return any(
+            isinstance(recorded.event, ContainerStopRequested)
+            and (recorded.event.shutdown or recorded.cause.actor == _ACTOR)
+            for recorded in self._context.application.history(CONTAINER.stream(container.container_id))
+        )
 
     async def _collision(self, task: TaskState) -> str:
         """Return a warning if one of the task's networks hides hosts from it that its node has a route to."""
@@ -297,4 +318,4 @@ async def _stop(context: ReactorContext, task_id: TaskID) -> None:
 
 
 def _cause(task_id: TaskID) -> Cause:
-    return Cause(actor="reactor:agent", correlation=f"task:{task_id}")
+    return Cause(actor=_ACTOR, correlation=f"task:{task_id}")

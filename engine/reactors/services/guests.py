@@ -7,7 +7,7 @@ are part of its configuration, so it can restart without a manager.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection, Iterator
 
 import trio
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.aggregates.values.subnet import parse_mac_address
 from engine.peers.task_frames import ADDRESS_LENGTH_MAX, NAME_LENGTH_MAX, NAMES_MAX, GuestAnswer, GuestReport
-from engine.planning.services.containers import with_addresses
+from engine.planning.services.containers import task_of, with_addresses
 from engine.planning.services.items import Assigned, NetworkItem
 from engine.planning.services.specs import require
 from engine.reactors.base import ReactorContext
@@ -32,6 +32,7 @@ RELEASE_S = 5.0
 """A container that was just disconnected waits this long for the release of its addresses, to be able to get others."""
 ALIASES_MAX = NAMES_MAX - 3
 """A container also has its name, its short id and its hostname."""
+_UNASSIGNED = Assigned({})
 
 
 class Guests:
@@ -43,7 +44,7 @@ class Guests:
         self._node_id = node_id
         self._changed = changed
         self._asked: dict[GuestReport, GuestAnswer | None] = {}
-        self.assigned = Assigned({})
+        self.assigned = _UNASSIGNED
 
     @contextlib.asynccontextmanager
     async def attaching(
@@ -122,4 +123,23 @@ class Guests:
                     found.append(GuestReport(network_id, key, has_left=True))
                 elif names[:NAMES_MAX] != guest.names:
                     found.append(GuestReport(network_id, key, names=names[:NAMES_MAX]))
-        return found
+        return [*found, *self._forgotten(busy)]
+
+    def _forgotten(self, busy: Collection[str]) -> Iterator[GuestReport]:
+        """Claim the addresses of running guests that the cluster's log lacks, because it was restored from a backup."""
+        if self.assigned is _UNASSIGNED:
+            return
+        views = self._context.views
+        for network in views.networks:
+            if not (network.settings.of_swarm and network.settings.attachable):
+                continue
+            item = self.assigned.get(NetworkItem, network.network_id)
+            known = item.network.guests if item is not None else {}
+            for key, endpoint in network.endpoints.items():
+                container = views.containers.get(key)
+                if key in known or key in busy or container is None or task_of(container):
+                    continue
+                for attachment in container.networks:
+                    if attachment.name == network.settings.name:
+                        addresses = tuple(filter(None, (endpoint.ipv4_address, endpoint.ipv6_address)))
+                        yield GuestReport(network.network_id, key, addresses, mac_address=attachment.config.mac_address)

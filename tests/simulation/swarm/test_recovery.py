@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from unittest.mock import patch
 
 import pytest
@@ -14,15 +15,30 @@ from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, must
-from tests.simulation.swarm.test_stories import configs, create, given
+from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
 
 FOREVER = Behaviour(after_s=None)
 GLOBAL = {"Global": {}}
+ON_WORKER = {"Constraints": ["node.role==worker"]}
 
 
 async def deploy(host: Host, name: str, mode: dict, behaviour: Behaviour = FOREVER, **task: object) -> None:
     template = {"ContainerSpec": {"Image": IMAGE, "Args": behaviour.words}, **task}
     await must(host, "POST", "/services/create", {"Name": name, "Mode": mode, "TaskTemplate": template})
+
+
+async def force_update(host: Host, name: str) -> None:
+    service = await must(host, "GET", f"/services/{name}")
+    service["Spec"]["TaskTemplate"]["ForceUpdate"] = service["Version"]["Index"]
+    await must(host, "POST", f"/services/{name}/update?version={service['Version']['Index']}", service["Spec"])
+    await trio.sleep(10)
+
+
+async def go_back(manager: Host, restore: Callable[[], None]) -> None:
+    await manager.stay_off()
+    restore()
+    manager.heal()
+    await go_on_alone(manager)
 
 
 async def listed(host: Host) -> dict[str, str]:
@@ -137,3 +153,49 @@ async def test_a_removed_manager_does_not_answer_from_its_old_state(swarm: Swarm
     await trio.sleep(5)
     with pytest.raises(Refused, match=r"503 .* it was removed"):
         await listed(removed)
+
+
+@given(1, 1)
+async def test_a_job_runs_again_after_a_restore(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy(manager, "job", {"ReplicatedJob": {}}, Behaviour(after_s=0.1), Placement=ON_WORKER)
+    await trio.sleep(5)
+    restore = manager.snapshot("cluster")
+    await force_update(manager, "job")
+    await go_back(manager, restore)
+    await force_update(manager, "job")
+    assert len(worker.machine.begun) == 3
+
+
+@given(1, 1)
+async def test_a_task_that_was_stopped_in_a_lost_future_has_not_completed(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    policy = {"Condition": "on-failure", "Delay": 10**9}
+    await deploy(
+        manager, "web", {"Replicated": {"Replicas": 1}}, Behaviour(on_term=0), Placement=ON_WORKER, RestartPolicy=policy
+    )
+    await trio.sleep(5)
+    restore = manager.snapshot("cluster")
+    await force_update(manager, "web")
+    await go_back(manager, restore)
+    await trio.sleep(15)
+    running = [task for task in await must(manager, "GET", "/tasks") if task["Status"]["State"] == "running"]
+    containers = [task["Status"]["ContainerStatus"]["ContainerID"] for task in running]
+    assert containers == [process.key[0] for process in worker.machine.processes.values()] != []
+
+
+@given(1, 1)
+async def test_a_guest_from_a_lost_future_keeps_its_address(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await must(manager, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
+    await trio.sleep(1)
+    restore = manager.snapshot("cluster")
+    body = {"Image": IMAGE, "Cmd": FOREVER.words, "HostConfig": {"NetworkMode": "net"}}
+    await must(worker, "POST", "/containers/create?name=guest", body)
+    await must(worker, "POST", "/containers/guest/start")
+    await trio.sleep(1)
+    [before] = manager.manager.views.networks.find("net").guests.values()
+    await go_back(manager, restore)
+    await trio.sleep(10)
+    [after] = manager.manager.views.networks.find("net").guests.values()
+    assert (after.addresses, after.names) == (before.addresses, before.names)
