@@ -45,6 +45,7 @@ other commands:
   ishmaeld dry-run                say whether this version can take over the log and the containers
   ishmaeld import-docker [ROOT]   copy images, volumes, networks and containers of a stopped Docker
   ishmaeld restore BACKUP         replace the log by a copy from `replay backup`
+  ishmaeld restore-swarm BACKUP   make this node the only manager of the swarm in a backup
   ishmaeld teardown               stop all containers and remove their networks; the data stays
   replay why CONTAINER            why did it end, and who did that?
 

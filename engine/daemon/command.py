@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from engine.daemon import erase_keys  # imported late: the engine's start does not need it
 
         return erase_keys.main(arguments[1:])
-    if arguments and arguments[0] in ("dry-run", "teardown", "import-docker", "restore"):
+    if arguments and arguments[0] in ("dry-run", "teardown", "import-docker", "restore", "restore-swarm"):
         return _maintain(arguments[0], list(arguments[1:]))
     given = options.parser().parse_args(arguments)
     if given.version:

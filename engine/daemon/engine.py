@@ -50,6 +50,7 @@ from engine.eventlog.salvage import ReadOnlyLog, salvage
 from engine.eventlog.vault import Vault
 from engine.monitoring.service import start_tracing, start_webhooks
 from engine.planning.containers import Request
+from engine.planning.swarm import AddressWishes
 from engine.projections.containers import Containers
 from engine.projections.events_feed import EventsFeed
 from engine.projections.execs import Execs
@@ -269,6 +270,11 @@ class Engine:
         for network in self.reactor_context.views.networks:
             await self._drivers.networks.remove(spec_of(network))
         await self._drivers.end_processes()
+
+    async def restore_swarm(self, backup: Path, wishes: AddressWishes, unlock_key: bytes) -> list[str]:
+        """See `SwarmService.restore`."""
+        cause = Cause(actor="ishmaeld restore-swarm", correlation="restore")
+        return await self._reactors.swarm.restore(backup, wishes, unlock_key, cause)
 
     async def reload(self, read: DaemonConfig) -> None:
         """Apply the reloadable settings of a configuration, and record it (SYS-04). When the event is visible, all

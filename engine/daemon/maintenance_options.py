@@ -9,6 +9,8 @@ from engine.config import options
 
 ABOUT = {
     "restore": "Replace the log by a copy from `replay backup`. Stop the engine first.",
+    "restore-swarm": "Make this node the only manager of the swarm in a copy from `replay backup --keys`, on the same "
+    "machine or on another one. Stop the engine first.",
     "import-docker": "Copy the images, volumes, networks and containers of a stopped Docker into the engine that runs "
     "at -H. Docker's files are only read.",
     "dry-run": "Read the configuration and the whole log with this version, and say what a start would do. Changes "
@@ -32,4 +34,10 @@ def parser(name: str) -> argparse.ArgumentParser:
         command.usage += " [--force] BACKUP"
         command.add_argument("backup", metavar="BACKUP", help="its folder")
         command.add_argument("--force", action="store_true", default=False, help="although it lacks newer containers")
+    elif name == "restore-swarm":
+        command.usage += " [OPTION]... BACKUP"
+        command.add_argument("backup", metavar="BACKUP", help="its folder")
+        for option in ("--advertise-addr", "--listen-addr", "--data-path-addr"):
+            command.add_argument(option, default="", metavar="ADDRESS", help="as for `docker swarm init`")
+        command.add_argument("--unlock-key-file", default="", metavar="FILE", help="if the managers are locked")
     return command

@@ -63,6 +63,8 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         ):
             path.rename(root / path.name)
     yield f"Restored. The former log{f' and the files of {ids} are' if newer else ' is'} in {aside}."
+    if (backup / "cluster").is_dir():
+        yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
     if gone := sorted(each.name for each in known if each.run and not (root / "rootfs" / each.container_id).exists()):
         yield f"These containers have lost their files; remove them and create them again: {', '.join(gone)}"

@@ -97,6 +97,8 @@ def check_data_root(path: str, configured: Sequence[str] = ()) -> None:
     if "events.db" in names:
         return
     strange = [name for name in names if name != "lost+found" and not _is_own(path, name, configured)]
+    if os.path.isfile(f"{path}/cluster/events.db"):  # The backup of a manager, on a new machine.
+        strange = [name for name in strange if name != "cluster"]
     if "lock" in names:  # An engine that ended before it created its log, or whose log was lost.
         strange = [name for name in strange if name not in FOLDER_MODES and not name.startswith(_FILES)]
     if strange:

@@ -46,10 +46,12 @@ class Salvaged(msgspec.Struct, frozen=True, kw_only=True):
     """The error alone; "" if there was none."""
 
 
-def salvage(folder: Path, projections: Sequence[Projection], why: str) -> Salvaged:
+def salvage(
+    folder: Path, projections: Sequence[Projection], why: str, deciders: Sequence[Decider[Any]] = ALL_DECIDERS
+) -> Salvaged:
     """Fold the undamaged events. why: the error with which the log was refused. Blocking; never raises for damage."""
-    codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
-    views = (*projections, LiveStreams({decider.name: decider for decider in ALL_DECIDERS}))
+    codec = EventCodec(event for decider in deciders for event in decider.events)
+    views = (*projections, LiveStreams({decider.name: decider for decider in deciders}))
     position, how = 0, why
     try:
         for commit in _commits(folder):

@@ -86,7 +86,8 @@ def blueprint(context: ApiContext) -> Blueprint:
 
 async def _init(swarm: Swarm, body: shapes.InitBody) -> str:
     """Return the node's id. A manager that goes on alone then applies the request's settings like an update."""
-    goes_on, cause = swarm.status.is_manager, cause_of(request)
+    goes_on = swarm.status.is_manager or bool(swarm.status.error)  # Without a swarm, that is a copied log.
+    cause = cause_of(request)
     node_id = await swarm.init(shapes.init_request(body), cause)
     if goes_on:
         state, root = swarm.manager.cluster, body.spec.signing_root

@@ -5,6 +5,7 @@ An engine without a cluster loads this module, so it imports the rest when it is
 
 from __future__ import annotations
 
+import os
 import shutil
 from functools import partial
 from pathlib import Path
@@ -14,11 +15,15 @@ import trio
 
 from engine.aggregates.values.cluster import ForkPoint
 from engine.entropy import Entropy
+from engine.errors import PortError
 
 if TYPE_CHECKING:
     from engine.eventlog.cluster_keys import KeyFile
 
 KEYS = "keys"
+LOG = "events.db"
+DISPOSABLE = "disposable"
+"""While this file exists, the log is one that the engine is creating or giving up, and a start may delete it."""
 
 
 class ClusterFolder:
@@ -31,6 +36,24 @@ class ClusterFolder:
         from engine.eventlog.cluster_keys import KeyFile
 
         return KeyFile(self.path / KEYS, self._entropy)
+
+    @property
+    def has_foreign_log(self) -> bool:
+        """On a node that is no manager: whether there is a log that somebody else has put here."""
+        return (self.path / LOG).exists() and not (self.path / DISPOSABLE).exists()
+
+    def mark_disposable(self) -> None:
+        """Allow the deletion of the log, also after a crash. Raises PortError."""
+        try:
+            if self.path.exists():
+                (self.path / DISPOSABLE).touch()
+                sync_path(self.path)
+        except OSError as error:
+            raise PortError("give up the swarm's log", f"{self.path}: {error.strerror}") from error
+
+    def keep(self) -> None:
+        """Undo `mark_disposable`."""
+        (self.path / DISPOSABLE).unlink(missing_ok=True)
 
     async def fork_log(self, peer: int) -> ForkPoint:
         """Make this manager the only member. The log must not be in use. May be repeated. Raises PortError."""
@@ -45,8 +68,20 @@ class ClusterFolder:
         for path in self.path.iterdir():
             if path.is_dir():
                 shutil.rmtree(path, ignore_errors=True)
-            elif path.name != KEYS:
+            elif path.name not in (KEYS, DISPOSABLE):
                 path.unlink(missing_ok=True)
+        self.keep()
 
     async def remove(self) -> None:
+        if self.path.exists():
+            await trio.to_thread.run_sync(self.remove_log)  # first, so that no crash leaves it without its mark
         await trio.to_thread.run_sync(partial(shutil.rmtree, self.path, ignore_errors=True))
+
+
+def sync_path(path: Path) -> None:
+    """Write a file, or the names in a folder, to disk. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

@@ -54,6 +54,11 @@ class NodeIdentity:
         """Set and replaced when the certificate or the signing root has changed."""
 
     @property
+    def node_id(self) -> NodeID:
+        """The node to which the certificate belongs."""
+        return certificates.identity_of(self.keys.certificate).node_id
+
+    @property
     def trust(self) -> TrustRoot:
         """The root that has signed this node's certificate."""
         self._trust = self._trust or certificates.signer_of(self.keys.certificate, self.keys.roots) or TrustRoot()

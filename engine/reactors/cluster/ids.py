@@ -5,6 +5,7 @@ from __future__ import annotations
 from engine.aggregates.values.cluster import ID_BYTES, ClusterID, NodeID, new_id
 from engine.entropy import Entropy
 
+HISTORY_BYTES = 8
 PEERS = 1 << 53
 """Numbers of Raft's members are random, and at most this."""
 
@@ -15,6 +16,11 @@ def new_cluster_id(entropy: Entropy) -> ClusterID:
 
 def new_node_id(entropy: Entropy) -> NodeID:
     return NodeID(new_id(entropy.token(ID_BYTES)))
+
+
+def new_history(entropy: Entropy) -> str:
+    """Return the name of the history that begins at a fork."""
+    return entropy.token(HISTORY_BYTES).hex()
 
 
 def new_peer(entropy: Entropy) -> int:

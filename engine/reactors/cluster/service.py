@@ -2,13 +2,15 @@
 
 Owns: `swarm init`, `join`, `leave` and `unlock`, and the task in which this node is a manager or a worker. The node's
 own log contains the role (aggregates/membership.py). `cluster/` below the data root contains keys, and for a manager
-the cluster's log. It is removed when the node's log has no cluster. An engine without a cluster loads none of it. Does
-not know: the tasks of managers and workers (manager.py, worker.py), HTTP.
+the cluster's log. It is removed when the node's log has no cluster, unless somebody has put a log there.
+Does not know: the tasks of managers and workers (manager.py, worker.py), HTTP.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import tempfile
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -38,19 +40,22 @@ from engine.planning.swarm import (
     JOIN_S,
     PORT,
     PREPARING,
+    AddressWishes,
     InitSwarm,
     JoinSwarm,
     LocalState,
     SwarmStatus,
     address_pools,
     data_path_port,
+    join_address,
     leaving_manager,
     node_addresses,
     split_address,
 )
 from engine.reactors.base import ReactorContext
+from engine.reactors.cluster import restoring
 from engine.reactors.cluster.folder import ClusterFolder
-from engine.reactors.cluster.ids import new_cluster_id, new_node_id, new_peer
+from engine.reactors.cluster.ids import new_cluster_id, new_history, new_node_id, new_peer
 from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.tasks import log_failure
 
@@ -84,7 +89,10 @@ NO_ROOT_KEY = "a new swarm needs the key of its root: afterwards, use `docker sw
 STOP_S = 5.0
 RESTART_S = 5.0
 FAILED = "an unexpected error, see the engine's log; it is tried again"
-HISTORY_BYTES = 8
+FOREIGN_LOG = (
+    "{} has the log of a swarm of which this node is no manager. To restore that swarm, run `docker swarm init"
+    " --force-new-cluster` on a node without a swarm, or `ishmaeld restore-swarm`. Otherwise move the folder away"
+)
 
 logger = logging.getLogger("ishmael.swarm")
 
@@ -143,7 +151,7 @@ class SwarmService:
     def status(self) -> SwarmStatus:
         own, part = self._membership, self._part
         if not own.joined:
-            return SwarmStatus()
+            return SwarmStatus(error=self._foreign_log if self._folder.has_foreign_log else "")
         state = LocalState.PENDING
         if self._locked:
             state = LocalState.LOCKED
@@ -186,6 +194,9 @@ class SwarmService:
                 return await self._go_on_alone(request, cause)
             if self._membership.joined:
                 raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
+            if self._folder.has_foreign_log and request.force_new_cluster:
+                return await self._adopt(request, cause)
+            self._check_no_foreign_log()
             addresses = node_addresses(request.addresses, await self._networks.interfaces())
             address_pools(request)
             data_path_port(request.data_path_port)
@@ -194,6 +205,56 @@ class SwarmService:
             with trio.CancelScope(shield=True):  # a client that disconnects must not leave half a cluster
                 await self._found(request, joined, cause)
             return joined.node_id
+
+    async def _adopt(self, request: InitSwarm, cause: Cause) -> NodeID:
+        """`--force-new-cluster` after somebody has copied a manager's `cluster/` here, as in Docker's own guide."""
+        request.spec.check()
+        self._root_of(request)
+        backup = await trio.to_thread.run_sync(restoring.read_backup, self._folder.path, b"", self._context.entropy)
+        addresses = backup.addresses(request.addresses, await self._networks.interfaces())
+        with trio.CancelScope(shield=True):
+            adoption = backup.adoption(addresses, self._context.entropy, self._context.clock.now_ns())
+            await self._context.application.execute(*adoption, cause=cause)
+            logger.warning("%s", " ".join(backup.summary(addresses)))
+            await self._resume(b"")
+            with trio.move_on_after(JOIN_S):
+                await self._prepared()
+        if self._error:
+            raise Rejected(Reason.SYSTEM, self._error)
+        return self._membership.node_id
+
+    async def restore(self, backup_path: Path, wishes: AddressWishes, unlock_key: bytes, cause: Cause) -> list[str]:
+        """Make this node the only manager of the swarm in a backup, from the engine's next start on.
+
+        The backup is verified before anything changes. An interrupted restore can be repeated.
+
+        Returns:
+            What the administrator has to know.
+        Raises:
+            Rejected, PortError, OSError: The backup or the addresses cannot be used.
+        """
+        context, folder = self._context, self._folder.path
+        async with self._turn:
+            with tempfile.TemporaryDirectory(dir=folder.parent, prefix="restoring-") as scratch:
+                copy = await trio.to_thread.run_sync(restoring.stage, backup_path, Path(scratch))
+                backup = await trio.to_thread.run_sync(restoring.read_backup, copy, unlock_key, context.entropy)
+                addresses = backup.addresses(wishes, await self._networks.interfaces())
+                await self._stop()
+                if self._membership.joined:
+                    await context.application.execute(LeaveCluster(at=context.clock.now_ns()), cause=cause)
+                aside = await trio.to_thread.run_sync(restoring.swap, copy, folder)
+            adoption = backup.adoption(addresses, context.entropy, context.clock.now_ns())
+            await context.application.execute(*adoption, cause=cause)
+        return [*backup.summary(addresses), *([f"The former state of the swarm is in {aside}."] if aside else [])]
+
+    @property
+    def _foreign_log(self) -> str:
+        return FOREIGN_LOG.format(self._folder.path)
+
+    def _check_no_foreign_log(self) -> None:
+        """Raises Rejected."""
+        if self._folder.has_foreign_log:
+            raise Rejected(Reason.UNAVAILABLE, self._foreign_log)
 
     async def _go_on_alone(self, request: InitSwarm, cause: Cause) -> NodeID:
         """`--force-new-cluster`: continue with this manager and all its data, without the others. `_resume` forks the
@@ -209,7 +270,7 @@ class SwarmService:
         self._root_of(request)
         interfaces = await self._networks.interfaces()
         addresses = await addresses_after_fork(self._context.ports.peers, own.addresses, request.addresses, interfaces)
-        history = self._context.entropy.token(HISTORY_BYTES).hex()
+        history = new_history(self._context.entropy)
         unlock_key = self._part.agent.identity.unlock_key if self._part is not None else b""
         with trio.CancelScope(shield=True):
             # The other managers refuse its connections before it becomes a cluster of its own.
@@ -231,7 +292,9 @@ class SwarmService:
 
         async with self._turn:
             if self._membership.joined:
-                raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
+                await self._redirect(request)
+                return
+            self._check_no_foreign_log()
             deadline = trio.current_time() + JOIN_S
             place = await ask_to_join(self._context.ports.peers, request, await self._networks.interfaces())
             joined = ReportJoined(
@@ -259,6 +322,18 @@ class SwarmService:
             raise Rejected(Reason.SYSTEM, self._error)
         if self.status.state is LocalState.PENDING:
             raise Rejected(Reason.UNAVAILABLE, JOIN_LATE)
+
+    async def _redirect(self, request: JoinSwarm) -> None:
+        """Tell a worker that has lost its managers where they are now. Both sides prove by their certificates that they
+        belong to one swarm, so the token is not needed. Raises Rejected on any other node of a swarm."""
+        part = self._part
+        if part is not None and not self._membership.peer and part.agent.trouble and not part.agent.removed:
+            for address in request.managers:
+                with contextlib.suppress(PortError):
+                    await (await part.agent.identity.dial(address)).frames.aclose()
+                    await self._report(ReportManagers(managers=(join_address(*split_address(address, PORT)),)))
+                    return
+        raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
 
     async def _prepared(self) -> None:
         """Return when this node has its role in the cluster, or has failed."""
@@ -289,6 +364,8 @@ class SwarmService:
                 await self._leave(cause)
 
     async def _leave(self, cause: Cause) -> None:
+        if self._membership.peer and self._error != self._foreign_log:
+            self._folder.mark_disposable()
         await self._context.application.execute(LeaveCluster(at=self._context.clock.now_ns()), cause=cause)
         await self._stop(goodbye=True)
         await self._clear()
@@ -298,9 +375,11 @@ class SwarmService:
         again."""
         from engine.reactors.services.task_agent import clear_node
 
-        if await log_failure(
-            partial(clear_node, self._context, self._support), "the swarm's tasks are not all removed"
-        ):
+        clear = partial(clear_node, self._context, self._support)
+        is_clear = await log_failure(clear, "the swarm's tasks are not all removed")
+        if self._folder.has_foreign_log:
+            logger.warning("%s", self._foreign_log)
+        elif is_clear:
             await self._folder.remove()
 
     async def unlock(self, key: str) -> None:
@@ -352,6 +431,8 @@ class SwarmService:
                 # A manager needs the key of values after a crash, so it gets it first and, in `_resume`, loses it last.
                 if keys is not None:
                     await identity.hold(keys.values, keys.unlock_key)
+                else:
+                    self._folder.mark_disposable()
                 await self._report(ReportRole(at=self._context.clock.now_ns(), peer=peer, history=orders.history))
             except PortError as error:
                 logger.warning("this node's role can not be changed: %s", error.message)
@@ -401,6 +482,7 @@ class SwarmService:
         await self._folder.remove()
         try:
             await trio.to_thread.run_sync(self._folder.key_file.write, keys)
+            self._folder.mark_disposable()
             identity = NodeIdentity(self._context, self._folder.key_file, keys, peer=joined.peer)
             part = await self._start(membership, identity, found=True)
             await self._as_manager(part).settings.create(request, root, cause)
@@ -409,6 +491,7 @@ class SwarmService:
             await self._stop()
             await self._folder.remove()
             raise
+        self._folder.keep()
 
     async def _resume(self, unlock_key: bytes) -> None:
         """Start this node's role in its cluster. An error becomes part of this node's state."""
@@ -419,7 +502,10 @@ class SwarmService:
         try:
             keys = await trio.to_thread.run_sync(self._folder.key_file.read, unlock_key)
             identity = NodeIdentity(self._context, self._folder.key_file, keys, unlock_key, peer=self._membership.peer)
-            if not self._membership.peer:
+            self._check_folder(identity)
+            if self._membership.peer:
+                self._folder.keep()
+            else:
                 await identity.hold(b"")
                 identity.check_expiry()
                 await trio.to_thread.run_sync(self._folder.remove_log)
@@ -431,6 +517,12 @@ class SwarmService:
             self._locked = True
         except Exception as error:
             self._fail(error, unlock_key)
+
+    def _check_folder(self, identity: NodeIdentity) -> None:
+        """Raises PortError if `cluster/` belongs to another node, or to this worker as a former manager."""
+        own = self._membership
+        if identity.node_id != own.node_id or (not own.peer and self._folder.has_foreign_log):
+            raise PortError("take part in the swarm", self._foreign_log)
 
     def _fail(self, error: Exception, unlock_key: bytes) -> None:
         """Try again later, because a full disk or a taken port may pass."""

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 import trio
 
+from engine.aggregates.decider import Rejected
 from engine.aggregates.node import NO_ASSIGNMENTS
 from engine.errors import PortError
+from engine.planning.swarm import AddressWishes
 from engine.reactors.services.manager_side import RemoteManagers
+from replay.cli import main as replay
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host
-from tests.simulation.swarm.swarm import Refused, Swarm, must
+from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
 from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
 
 FOREVER = Behaviour(after_s=None)
@@ -32,6 +37,13 @@ async def force_update(host: Host, name: str) -> None:
     service["Spec"]["TaskTemplate"]["ForceUpdate"] = service["Version"]["Index"]
     await must(host, "POST", f"/services/{name}/update?version={service['Version']['Index']}", service["Spec"])
     await trio.sleep(10)
+
+
+async def back_up(manager: Host, *options: str) -> Path:
+    await trio.sleep(1)
+    folder = manager.disk.with_name(f"backup{len(options)}")
+    assert replay(["--log", str(manager.disk), "backup", *options, str(folder)]) == 0
+    return folder
 
 
 async def go_back(manager: Host, restore: Callable[[], None]) -> None:
@@ -199,3 +211,57 @@ async def test_a_guest_from_a_lost_future_keeps_its_address(swarm: Swarm) -> Non
     await trio.sleep(10)
     [after] = manager.manager.views.networks.find("net").guests.values()
     assert (after.addresses, after.names) == (before.addresses, before.names)
+
+
+@given(1, 1, others=1)
+async def test_a_copied_log_is_kept_and_restores_the_swarm_on_a_new_machine(swarm: Swarm) -> None:
+    lost, worker, new = swarm.hosts
+    await create(lost, "saved")
+    backup, worker_id = await back_up(lost, "--keys"), worker.status.node_id
+    await lost.stay_off()
+    await new.stay_off()
+    shutil.copytree(backup / "cluster", new.disk / "cluster")
+    new.heal()
+    with pytest.raises(Refused, match="has the log of a swarm"):
+        await must(new, "POST", "/swarm/init", addresses(new))
+    assert "has the log of a swarm" in new.status.error
+    await go_on_alone(new)
+    assert await configs(new) == {"saved"}
+    await trio.sleep(10)
+    await swarm.join(worker, "Worker", new)
+    await swarm.come_to_rest(lost)
+    assert worker.status.node_id == worker_id
+
+
+@given(2, 1)
+async def test_a_restore_checks_the_backup_and_sets_the_present_log_aside(swarm: Swarm) -> None:
+    first, second, _ = swarm.hosts
+    await create(first, "saved")
+    without_keys, backup = await back_up(first), await back_up(first, "--keys")
+    await create(first, "later")
+    with pytest.raises(Rejected, match="lacks the swarm's keys"):
+        await first.engine.restore_swarm(without_keys, AddressWishes(), b"")
+    assert await configs(first) == {"saved", "later"}
+    await second.stay_off()
+    lines = await first.engine.restore_swarm(backup, AddressWishes(advertise=first.address), b"")
+    assert "nodes: 3, services: 0, networks: 1, secrets: 0, configs: 1" in lines[0]
+    assert lines[2] == "These managers must leave the swarm and join it again: host2."
+    assert len(list(first.disk.glob("before-restore-*/cluster/events.db"))) == 1
+    first.die()
+    await trio.sleep(1)
+    await swarm.come_to_rest(second)
+    assert await configs(first) == {"saved"}
+
+
+@given(1, 1)
+async def test_a_worker_does_not_delete_the_log_of_a_manager(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    backup = await back_up(manager, "--keys")
+    await worker.stay_off()
+    shutil.copytree(backup / "cluster", worker.disk / "cluster", dirs_exist_ok=True)
+    worker.heal()
+    await trio.sleep(1)
+    assert "has the log of a swarm" in worker.status.error
+    await must(worker, "POST", "/swarm/leave")
+    for name in ("events.db", "keys"):
+        assert (worker.disk / "cluster" / name).read_bytes() == (backup / "cluster" / name).read_bytes()
