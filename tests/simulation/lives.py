@@ -261,6 +261,7 @@ class Lives:
             "http_version": "1.1",
             "method": method,
             "path": f"/v1.53{path}",
+            "raw_path": path.encode(),
             "query_string": query.encode(),
             "headers": headers,
             "state": {"peer": Peer(uid=0, gid=0, pid=1)},
