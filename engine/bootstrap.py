@@ -327,6 +327,7 @@ def _drivers(
         resolver=networking.resolver,
         logs=logs,
         inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
+        watching_inspector=networking.inspector,
         process_table=ProcessTable(),
         registry=registry,
         plugins=plugins,

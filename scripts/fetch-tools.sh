@@ -6,6 +6,7 @@
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
+#   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
 # Idempotent: existing programs are not fetched again. Needs apt-get and dpkg-deb; root only if package lists are
 # missing.
 set -eu
@@ -141,3 +142,27 @@ fetch_dockerd() {
     ! lacks dockerd libdevmapper || fetch libdevmapper1.02.1 "$libraries/libdevmapper.so.1.02.1"
 }
 fetch_dockerd || echo "no dockerd: its tests will be skipped" >&2
+
+# With their configuration, and with the dependencies that this machine lacks.
+fetch_firewalls() (
+    [ ! -d "$tools/firewalls" ] || return 0
+    work=$(mktemp -d "$tools/firewalls.XXXXXX")
+    trap 'rm -rf "$work"' EXIT
+    cd "$work"
+    needed=$(apt-get -s install --no-install-recommends iptables ufw firewalld | awk '$1 == "Inst" {print $2}')
+    # shellcheck disable=SC2086 # a list of names
+    apt-get -o APT::Sandbox::User=root download -qq iptables ufw firewalld $needed || return 1
+    mkdir -p root/usr/lib root/usr/bin root/usr/sbin
+    for folder in lib bin sbin; do ln -s "usr/$folder" "root/$folder"; done
+    for package in *.deb; do
+        dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C root || return 1
+    done
+    # What the packages' scripts would do.
+    for program in iptables ip6tables; do
+        for suffix in "" -restore -save; do ln -sf xtables-nft-multi "root/usr/sbin/$program$suffix"; done
+    done
+    cp root/usr/share/ufw/iptables/*.rules root/usr/share/ufw/ufw.conf root/etc/ufw/ || return 1
+    mv root "$tools/firewalls"
+    echo firewalls
+)
+fetch_firewalls || echo "no ufw and firewalld: their tests will be skipped" >&2

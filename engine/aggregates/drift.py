@@ -25,10 +25,12 @@ class DriftCommand(Command, frozen=True, kw_only=True):
 
 
 class ReportDrift(DriftCommand, frozen=True, kw_only=True):
-    """All differences that a check found and that the engine repairs next."""
+    """All differences that a check found and that the engine repairs next. partial: it has examined only a part of the
+    machine, so it says nothing about other open differences."""
 
     at: int
     differences: tuple[Difference, ...]
+    partial: bool = False
 
 
 class ReportMended(DriftCommand, frozen=True, kw_only=True):
@@ -120,7 +122,7 @@ def decide(state: DriftState, command: DriftCommands) -> tuple[Event, ...]:
             new = tuple(each for key, each in found.items() if state.open.get(key) != each)
             ended = tuple(each for key, each in state.open.items() if key not in found)
             events: list[Event] = []
-            if ended:
+            if ended and not command.partial:
                 events.append(DriftEnded(at=command.at, differences=ended))
             if new:
                 events.append(DriftFound(at=command.at, differences=new))

@@ -242,6 +242,9 @@ class ManagedPlugins(Protocol):
 class Drift(Protocol):
     """The differences between the log and the machine (docs/design/drift.md)."""
 
+    @property
+    def warnings(self) -> tuple[str, ...]: ...
+
     async def look(self) -> tuple[Outcome, ...]: ...
 
     async def mend(self) -> tuple[Outcome, ...]: ...

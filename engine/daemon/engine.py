@@ -265,10 +265,12 @@ class Engine:
 
     async def teardown(self) -> None:
         """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""
+        await self._reactors.drift.stop_watching()
         await self.stop_containers()
         await self._reactors.swarm.teardown()
         for network in self.reactor_context.views.networks:
             await self._drivers.networks.remove(spec_of(network))
+        await self._drivers.networks.teardown()
         await self._drivers.end_processes()
 
     async def restore_swarm(self, backup: Path, wishes: AddressWishes, unlock_key: bytes) -> list[str]:

@@ -104,6 +104,7 @@ class Reactors:
         after = self._context.application.position
         for reactor in self.in_order:
             await nursery.start(reactor.run, after)
+        nursery.start_soon(self.drift.watch, name="drift")
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration."""

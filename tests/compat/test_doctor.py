@@ -1,10 +1,14 @@
-"""`ishmaeld doctor` finds and repairs damage, with a running and with a stopped engine (WIN-05)."""
+"""`ishmaeld doctor` finds and repairs damage, with a running and with a stopped engine (WIN-05). A running engine
+repairs its network by itself."""
 
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -50,6 +54,26 @@ def mended(engine: Engine) -> list[str]:
     return [each.event.difference.key for each in events_of(engine) if each.event.NAME == "drift.mended"]
 
 
+@contextmanager
+def repaired_unasked(engine: Engine, *expected: tuple[str, str]) -> Iterator[None]:
+    """Expect the engine to notice the damage of the block, repair it, and record exactly these (kind, deviation)."""
+
+    def repairs() -> list[tuple[str, str]]:
+        differences = [item.event.difference for item in events_of(engine) if item.event.NAME == "drift.mended"]
+        return [(difference.kind, difference.deviation.value) for difference in differences]
+
+    assert engine.process is not None
+    earlier = len(repairs())
+    engine.process.send_signal(signal.SIGSTOP)  # It must see all of the damage at once.
+    try:
+        yield
+    finally:
+        engine.process.send_signal(signal.SIGCONT)
+    engine.wait_for(lambda: set(repairs()[earlier:]) >= set(expected))
+    assert found(engine) == set()
+    assert set(repairs()[earlier:]) == set(expected)
+
+
 def serve(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "web", "-p", "8080:80", "busybox", "sh", "-c", SERVE)
     engine.wait_for(lambda: fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE)
@@ -77,10 +101,10 @@ def test_a_removed_veth_is_made_again(engine: Engine) -> None:
     """WIN-05: the container can be reached again, without a restart."""
     serve(engine)
     pid = engine.json("/containers/web/json")["State"]["Pid"]
-    engine.in_namespace("ip", "link", "delete", veth(engine))
-    assert fetch_locally(engine, "http://127.0.0.1:8080/") == ""
-    assert found(engine) == {("veth", "missing")}
-    mend(engine)
+    name = veth(engine)
+    with repaired_unasked(engine, ("veth", "missing")):
+        engine.in_namespace("ip", "link", "delete", name)
+        assert fetch_locally(engine, "http://127.0.0.1:8080/") == ""
     assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
     assert engine.json("/containers/web/json")["State"]["Pid"] == pid
 
@@ -88,58 +112,68 @@ def test_a_removed_veth_is_made_again(engine: Engine) -> None:
 def test_a_veth_that_left_its_bridge_is_brought_back(engine: Engine) -> None:
     """WIN-05."""
     serve(engine)
-    engine.in_namespace("ip", "link", "set", veth(engine), "nomaster")
-    assert found(engine) == {("veth", "wrong")}
-    mend(engine)
+    name = veth(engine)
+    with repaired_unasked(engine, ("veth", "wrong")):
+        engine.in_namespace("ip", "link", "set", name, "nomaster")
     assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
 
 
 def test_a_removed_bridge_is_made_again_with_its_containers(engine: Engine) -> None:
     """WIN-05."""
     serve(engine)
-    engine.in_namespace("ip", "link", "delete", "docker0")
-    assert found(engine) == {("bridge", "missing"), ("veth", "wrong")}
-    mend(engine)
+    with repaired_unasked(engine, ("bridge", "missing"), ("veth", "wrong")):
+        engine.in_namespace("ip", "link", "delete", "docker0")
     assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
 
 
 def test_a_bridge_without_its_address_gets_it_again(engine: Engine) -> None:
     """WIN-05."""
-    engine.in_namespace("ip", "addr", "flush", "dev", "docker0")
-    assert found(engine) == {("bridge address", "missing")}
-    mend(engine)
+    with repaired_unasked(engine, ("bridge address", "missing")):
+        engine.in_namespace("ip", "addr", "flush", "dev", "docker0")
 
 
 def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> None:
     """WIN-05: a deleted element, a deleted rule, an additional rule, and a whole table."""
     serve(engine)
-    nft(engine, 'delete element ip ishmael bridges { "docker0" }')
-    nft(engine, 'add element ip ishmael internal { "docker0" }')
-    nft(engine, "insert rule ip ishmael forward drop")
-    assert found(engine) == {("firewall element", "missing"), ("firewall element", "stray"), ("firewall rule", "stray")}
-    mend(engine)
-    nft(engine, "flush chain ip ishmael publish")
-    nft(engine, "add chain ip ishmael mine")
-    assert found(engine) == {("firewall rule", "missing"), ("firewall part", "stray")}
-    mend(engine)
-    nft(engine, "delete table ip ishmael")
-    assert ("firewall table", "missing") in found(engine)
-    mend(engine)
+    element, rule = "firewall element", "firewall rule"
+    with repaired_unasked(engine, (element, "missing"), (element, "stray"), (rule, "stray")):
+        nft(engine, 'delete element ip ishmael bridges { "docker0" }')
+        nft(engine, 'add element ip ishmael internal { "docker0" }')
+        nft(engine, "insert rule ip ishmael forward drop")
+    with repaired_unasked(engine, (rule, "missing"), ("firewall part", "stray")):
+        nft(engine, "flush chain ip ishmael publish")
+        nft(engine, "add chain ip ishmael mine")
+    with repaired_unasked(engine, ("firewall table", "missing"), ("published port", "missing")):
+        nft(engine, "delete table ip ishmael")
     assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
 
 
 def test_published_ports_lead_where_the_log_says(engine: Engine) -> None:
     """WIN-05: a missing port, one without a target, and one with a wrong target (moby#32048)."""
     serve(engine)
-    nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
-    nft(engine, "add element ip ishmael published_any { tcp . 8099 : 172.17.0.99 . 80 }")
-    assert found(engine) == {("published port", "missing"), ("published port", "stray")}
-    mend(engine)
-    nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
-    nft(engine, "add element ip ishmael published_any { tcp . 8080 : 172.17.0.99 . 80 }")
-    assert found(engine) == {("published port", "wrong")}
-    mend(engine)
+    with repaired_unasked(engine, ("published port", "missing"), ("published port", "stray")):
+        nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
+        nft(engine, "add element ip ishmael published_any { tcp . 8099 : 172.17.0.99 . 80 }")
+    with repaired_unasked(engine, ("published port", "wrong")):
+        nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
+        nft(engine, "add element ip ishmael published_any { tcp . 8080 : 172.17.0.99 . 80 }")
     assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def test_the_tables_of_a_swarm_and_of_links_are_restored() -> None:
+    with running_engine("--icc=false") as engine:
+        serve(engine)
+        engine.cli("run", "-d", "--link", "web", "busybox", "sleep", "1000")
+        with repaired_unasked(engine, ("link opening", "missing")):
+            nft(engine, "delete table bridge ishmael")
+        engine.add_uplink()
+        engine.cli("swarm", "init", "--advertise-addr", "192.0.2.2")
+        options = ("--no-resolve-image", "--stop-signal", "KILL", "-p", "8090:80")
+        engine.cli("service", "create", "-d", *options, "busybox", "sh", "-c", SERVE)
+        engine.wait_for(lambda: fetch_locally(engine, "http://192.0.2.2:8090/") == PAGE)
+        with repaired_unasked(engine, ("swarm firewall table", "wrong")):
+            nft(engine, "flush table ip ishmael_mesh")
+        assert fetch_locally(engine, "http://192.0.2.2:8090/") == PAGE
 
 
 def test_stray_links_go_and_what_may_be_somebody_elses_stays(engine: Engine) -> None:

@@ -385,3 +385,18 @@ async def test_trusted_interfaces_reach_published_ports_at_the_containers_addres
     await world.networking.sandboxes.leave(trusting.container_id, trusting.joins, sandbox_gone=False)
     assert "10.99" not in os.popen("nft list set ip ishmael opened").read()
     assert trusting.address not in os.popen("nft list set ip ishmael opened").read()
+
+
+async def test_the_engines_own_changes_do_not_cause_a_check(world: World) -> None:
+    inspector = world.networking.inspector
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(8080))
+    world.end(one)
+    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=True)
+    await world.networking.networks.remove(spec)
+    await world.container(await world.network(19, ipv6=True), 2, published(8080))
+    with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+        await inspector.wait_for_change()
+    await trio.run_process(["nft", "flush ruleset"])
+    with trio.fail_after(10):
+        await inspector.wait_for_change()

@@ -69,3 +69,11 @@ class Inspector(Protocol):
     async def mend(self, difference: Difference, ledger: Ledger) -> None:
         """Repair the difference according to the log. Idempotent. Raises PortError if that is impossible."""
         ...
+
+
+class WatchingInspector(Inspector, Protocol):
+    """An inspector that notices when another program changes its part of the system."""
+
+    async def wait_for_change(self) -> None:
+        """Return when a look may find a new difference. A change since the last call is not missed."""
+        ...

@@ -11,7 +11,7 @@ import trio
 from engine.aggregates.values.network_drivers import DEFAULT_IPAM, NULL_IPAM, Available
 from engine.config.daemon import DaemonConfig
 from engine.drivers.ports.build_trees import BuildTrees
-from engine.drivers.ports.drift import Inspector
+from engine.drivers.ports.drift import Inspector, WatchingInspector
 from engine.drivers.ports.host import Host, ProcessTable
 from engine.drivers.ports.identities import HostDevices, Identities
 from engine.drivers.ports.logs import Logs
@@ -79,6 +79,8 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     leave_clients_attached: Callable[[], None]
     configure: Callable[[DaemonConfig], None]
     """Applies a reloaded configuration."""
+    watching_inspector: WatchingInspector | None = None
+    """The one of `inspectors` whose differences are repaired as soon as they appear."""
     nri: Callable[[], NriPlugins] | None = None
     """Loads the driver."""
     checkpoints: Checkpoints | None = None

@@ -1,5 +1,5 @@
-"""Drift: compares the log and the machine at every start and on request, and repairs the differences. Repairs are
-events.
+"""Drift: compares the log and the machine at every start, on request and when a driver notices a change, and repairs
+the differences. Repairs are events.
 
 Owns: the ledger (what should exist according to the log), repeated checks, and the order of intent (`drift.found`),
 effect and outcome. Does not know: the details of a difference; each part of the machine has its inspector
@@ -22,7 +22,8 @@ from engine.aggregates.network import NetworkStatus
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
-from engine.drivers.ports.drift import Holder, Inspector, Ledger, LiveEndpoint
+from engine.bulkhead import Bulkhead
+from engine.drivers.ports.drift import Holder, Inspector, Ledger, LiveEndpoint, WatchingInspector
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.legacy_links import LegacyLinks
@@ -71,6 +72,43 @@ class Drift:
         self._inspectors = tuple(inspectors)
         self._steps = steps
         self._mending = trio.Lock()
+        self._watching = trio.CancelScope()
+        self._unrepaired: set[Difference] = set()
+        """The differences of the watching inspector whose last repair has failed."""
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """What is known to be wrong with the host's network, and could not be repaired."""
+        return tuple(sorted(difference.sentence for difference in self._unrepaired))
+
+    async def watch(self) -> None:
+        """Repair what another program changes, until `stop_watching`."""
+        inspector = self._context.ports.watching_inspector
+        if inspector is not None:
+            with self._watching:
+                await Bulkhead("drift").keep_up(lambda: self._watch(inspector))
+
+    async def stop_watching(self) -> None:
+        """Return when no repair is in progress, and none will begin by itself."""
+        async with self._mending:
+            self._watching.cancel()
+
+    async def _watch(self, inspector: WatchingInspector) -> None:
+        while True:
+            await inspector.wait_for_change()
+            # Look again after a repair: it has followed a ledger that a request may have outdated meanwhile.
+            for _ in range(REPAIRS_MAX):
+                if not await self._mend_watched(inspector):
+                    break
+
+    async def _mend_watched(self, inspector: Inspector) -> bool:
+        """Return whether anything was repaired. A failure is recorded once, however often it is tried again."""
+        async with self._mending:
+            found, ledger = await self._lasting((inspector,))
+            self._unrepaired &= {item.difference for item in found}
+            await self._tell([item.difference for item in found], partial=True)
+            outcomes = [await self._mend_one(item, ledger) for item in found]
+            return any(outcome.error == "" for outcome in outcomes)
 
     async def look(self) -> tuple[Outcome, ...]:
         """Return all lasting differences of a running engine. Changes nothing, and records no event."""
@@ -81,6 +119,7 @@ class Drift:
         """Find and repair the differences."""
         async with self._mending:
             found, ledger = await self._lasting()
+            self._unrepaired.clear()
             await self._tell([each.difference for each in found])
             return tuple([await self._mend_one(each, ledger) for each in found])
 
@@ -105,8 +144,8 @@ class Drift:
             mended = [await self._mended(difference) for difference in gone]
             return (*mended, *[await self._mend_one(each, ledger) for each in found])
 
-    async def _tell(self, differences: Sequence[Difference]) -> None:
-        report = ReportDrift(at=self._context.clock.now_ns(), differences=tuple(differences))
+    async def _tell(self, differences: Sequence[Difference], *, partial: bool = False) -> None:
+        report = ReportDrift(at=self._context.clock.now_ns(), differences=tuple(differences), partial=partial)
         await self._context.report(NAME, "drift", report)
 
     async def _mend_one(self, found: Found, ledger: Ledger, tries: int = REPAIRS_MAX) -> Outcome:
@@ -117,28 +156,32 @@ class Drift:
             if tries > 1:
                 return await self._mend_one(found, ledger, tries - 1)
             words = error.message if isinstance(error, PortError) else str(error)
-            logger.warning("%s; it cannot be repaired: %s", difference.sentence, words)
-            left = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=words)
-            await self._context.report(NAME, "drift", left)
+            if difference not in self._unrepaired:
+                logger.warning("%s; it cannot be repaired: %s", difference.sentence, words)
+                left = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=words)
+                await self._context.report(NAME, "drift", left)
+            if found.inspector is self._context.ports.watching_inspector:
+                self._unrepaired.add(difference)
             return Outcome(difference=difference, error=words)
         return await self._mended(difference)
 
     async def _mended(self, difference: Difference) -> Outcome:
         logger.warning("%s; repaired", difference.sentence)
+        self._unrepaired.discard(difference)
         mended = ReportMended(at=self._context.clock.now_ns(), difference=difference)
         await self._context.report(NAME, "drift", mended)
         return Outcome(difference=difference, error="")
 
-    async def _lasting(self) -> tuple[list[Found], Ledger]:
+    async def _lasting(self, only: Sequence[Inspector] | None = None) -> tuple[list[Found], Ledger]:
         """Return the differences that several checks have in common, and the ledger of the last check."""
         ledger = self._ledger()
-        found = await self._look(ledger)
+        found = await self._look(ledger, only)
         for _ in range(LOOKS_MAX - 1):
             if not found:
                 break
             await trio.sleep(BETWEEN_LOOKS_S)
             ledger = self._ledger()
-            again = await self._look(ledger)
+            again = await self._look(ledger, only)
             before = {each.difference for each in found}
             lasting = [each for each in again if each.difference in before]
             if len(lasting) == len(found):

@@ -30,6 +30,9 @@ class SimulatedNetworks:
     async def prepare(self) -> None:
         await self._faults.perform(self._gate, "prepare networks", lambda: None, may_fail=False)
 
+    async def teardown(self) -> None:
+        pass
+
     async def create(self, spec: NetworkSpec) -> None:
         def make() -> None:
             if spec.driver in BRIDGED:

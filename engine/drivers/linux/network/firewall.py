@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -43,6 +44,16 @@ class Firewall(Protocol):
     def drop_strangers(self, family: str) -> None:
         """Forward only packets of the engine's networks."""
         ...
+
+    def dropping_families(self) -> list[str]:
+        """Return the families for which `drop_strangers` is in force."""
+        ...
+
+    def has_networks(self) -> bool:
+        """Whether any engine on this host has a network in the tables."""
+        ...
+
+    def delete_tables(self) -> None: ...
 
     def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
         """Let a bridge port that is not isolated reach exactly `opened` of the other ports of its bridge: exposed ports
@@ -84,16 +95,41 @@ class NftablesFirewall:
         self._nft = Nftables()
         self._netfilter: socket.socket = netlink.open_socket(netlink.NETFILTER)
         self._expected: tuple[Sequence[BridgeRules], firewall_drift.Tables] | None = None
+        self._policies: dict[str, str] = {}
+        """The last known policy of each family's forward chain, for a table that is deleted."""
 
     def close(self) -> None:
         self._nft.close()
         self._netfilter.close()
 
     def prepare(self) -> None:
-        self._nft.apply(ruleset.base(self._policy))
+        self._nft.apply(self._base())
+
+    def _base(self) -> str:
+        """Return the static rules, with the policies that the forward chains have, or had before they were deleted."""
+        self._read_policies()
+        policies = (ruleset.forward_policy(family, policy) for family, policy in self._policies.items())
+        return ruleset.base(self._policy) + "".join(policies)
+
+    def _read_policies(self) -> None:
+        for chain in (item["chain"] for item in self._nft.listing("list chains") if "chain" in item):
+            if (chain["table"], chain["name"]) == (ruleset.TABLE, "forward") and chain["family"] in self._families:
+                self._policies[chain["family"]] = chain.get("policy", "accept")
+
+    def _restore_and_retry(self, change: Callable[[], None]) -> None:
+        """Make a change even if another program has just deleted the tables. Their repair restores the elements."""
+        try:
+            change()
+        except (netlink.Refused, PortError):
+            tables = self._nft.tables()
+            if all((family, ruleset.TABLE) in tables for family in self._families):
+                raise
+            self.prepare()
+            change()
 
     def add_network(self, rules: BridgeRules) -> None:
-        self._nft.apply(ruleset.network_elements("add", self._marked([rules])[0], self._families))
+        elements = ruleset.network_elements("add", self._marked([rules])[0], self._families)
+        self._restore_and_retry(partial(self._nft.apply, elements))
 
     def _marked(self, networks: Sequence[BridgeRules]) -> list[BridgeRules]:
         return [replace(rules, engine_id=self._engine_id) for rules in networks]
@@ -101,7 +137,8 @@ class NftablesFirewall:
     def remove_network(self, rules: BridgeRules) -> None:
         # Adding an element first avoids an error for a missing one; both are one transaction.
         add = ruleset.network_elements("add", rules, self._families)
-        self._nft.apply(add + ruleset.network_elements("delete", rules, self._families))
+        delete = ruleset.network_elements("delete", rules, self._families)
+        self._restore_and_retry(partial(self._nft.apply, add + delete))
 
     def remove_bridge(self, bridge: str) -> None:
         subnets = [_cidr(element["concat"][0]) for element in self._elements("home") if element["concat"][1] == bridge]
@@ -130,6 +167,19 @@ class NftablesFirewall:
     def drop_strangers(self, family: str) -> None:
         if family in self._families:
             self._nft.apply(ruleset.forward_policy(family, "drop"))
+            self._policies[family] = "drop"
+
+    def dropping_families(self) -> list[str]:
+        self._read_policies()
+        return [family for family, policy in self._policies.items() if policy == "drop"]
+
+    def has_networks(self) -> bool:
+        return bool(self._elements("bridges"))
+
+    def delete_tables(self) -> None:
+        for family, name in self._nft.tables():
+            if name == ruleset.TABLE:
+                self._nft.apply(f"delete table {family} {name}")
 
     def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
         self._nft.apply(link_rules.opened(veth, opened, self._engine_id))
@@ -150,7 +200,10 @@ class NftablesFirewall:
         return any(item.get("table", {}).get("name") == ruleset.TABLE for item in tables)
 
     def publish(self, publications: Sequence[Publication]) -> None:
-        nft_elements.publish(self._netfilter, publications, before_replacing=lambda: self._assert_free(publications))
+        assert_free = partial(self._assert_free, publications)
+        self._restore_and_retry(
+            partial(nft_elements.publish, self._netfilter, publications, before_replacing=assert_free)
+        )
         conntrack.forget_udp(self._netfilter, [each.port for each in publications])
 
     def withdraw(self, publications: Sequence[Publication]) -> None:
@@ -198,6 +251,7 @@ class NftablesFirewall:
         return [each for item in listed for each in item.get("set", {}).get("elem", ())]
 
     def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+        self._read_policies()
         required = self._wanted(networks)
         wanted = self._wanted((*networks, *changing)) if changing else required
         bridges = frozenset(rules.bridge for rules in (*networks, *changing))
@@ -211,7 +265,7 @@ class NftablesFirewall:
         return self._expected[1]
 
     def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
-        firewall_drift.mend(self._nft, self._policy, self._marked(networks), difference)
+        firewall_drift.mend(self._nft, self._base(), self._policy, self._marked(networks), difference)
 
 
 class Disabled:
@@ -228,6 +282,14 @@ class Disabled:
     def remove_bridge(self, bridge: str) -> None: ...
 
     def drop_strangers(self, family: str) -> None: ...
+
+    def dropping_families(self) -> list[str]:
+        return []
+
+    def has_networks(self) -> bool:
+        return False
+
+    def delete_tables(self) -> None: ...
 
     def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None: ...
 

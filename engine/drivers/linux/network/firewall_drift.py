@@ -194,15 +194,17 @@ def _difference(kind: str, deviation: Deviation, subject: str, words: str = "") 
     return Difference(kind=kind, deviation=deviation, subject=subject, words=words)
 
 
-def mend(nft: Nftables, policy: ruleset.Policy, networks: Sequence[BridgeRules], difference: Difference) -> None:
+def mend(
+    nft: Nftables, base: str, policy: ruleset.Policy, networks: Sequence[BridgeRules], difference: Difference
+) -> None:
     """For rules and parts, write everything static again. For an element, add all elements of the networks, or delete
-    the stray one. One transaction."""
+    the stray one. One transaction. base: the static rules."""
     if difference.kind == ELEMENT and difference.deviation is Deviation.STRAY:
         where, _, element = difference.subject.partition(": ")
         # Adding the element first avoids an error if it was removed together with its bridge.
         nft.apply("".join(f"{verb} element {where} {{ {element} }}\n" for verb in ("add", "delete")))
         return
-    text = ruleset.base(policy)
+    text = base
     if difference.kind == PART and difference.deviation is Deviation.STRAY:
         kind, _, where = difference.subject.partition(" ")
         # The base rules first: they remove references to a stray chain from the engine's chains.

@@ -6,16 +6,21 @@ container may change, and links without the engine's name or mark.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
+import math
 import os
 from collections.abc import Sequence
 
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values import network_drivers
 from engine.aggregates.values.drift import Deviation, Difference
-from engine.drivers.linux.network import links, marks, netlink, networks
+from engine.drivers.linux.network import host_firewall, links, marks, netlink, networks
+from engine.drivers.linux.network.firewall_drift import TABLE_PART
 from engine.drivers.linux.network.joining import attachment, is_bridged, publications_of, veth_name
+from engine.drivers.linux.network.libnftables import Nftables
 from engine.drivers.linux.network.links import Link
 from engine.drivers.linux.network.networks import VETH, LinuxNetworks, rules_of
 from engine.drivers.linux.network.nft_elements import Publication
@@ -28,10 +33,12 @@ from engine.errors import Fault, PortError
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
 OPENING, PARENT_LINK = "link opening", "parent interface"
+SWARM_TABLE = "swarm firewall table"
+POLL_S = 5.0
 
 
 class LinuxNetworkInspector:
-    """See engine/drivers/ports/drift.py, Inspector."""
+    """See engine/drivers/ports/drift.py, WatchingInspector."""
 
     def __init__(self, kernel: Kernel, driver: LinuxNetworks, sandboxes: LinuxSandboxes) -> None:
         self._kernel = kernel
@@ -39,7 +46,13 @@ class LinuxNetworkInspector:
         self._sandboxes = sandboxes
 
     async def look(self, ledger: Ledger) -> Sequence[Difference]:
-        return await self._kernel.links.call(lambda: self._look(ledger))
+        kernel = self._kernel
+        own = await kernel.links.call(lambda: self._look(ledger))
+        return own + await kernel.host.call(lambda: kernel.host_firewall.look(_rules(ledger.networks)))
+
+    async def wait_for_change(self) -> None:
+        with trio.move_on_after(POLL_S if self._kernel.host_firewall.needs_polling else math.inf):
+            await self._kernel.monitor.wait_for_change(self._sandboxes.joined_veths)
 
     def _look(self, ledger: Ledger) -> list[Difference]:
         found = {link.name: link for link in links.all_links(self._kernel.route)}
@@ -48,7 +61,22 @@ class LinuxNetworkInspector:
             *self._veths(ledger, found),
             *self._kernel.firewall.look(_rules(ledger.networks), _rules(ledger.changing)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
+            *self._swarm_tables(),
         ]
+
+    def _swarm_tables(self) -> list[Difference]:
+        """Their rules are not compared: the monitor knows whether another program has changed them."""
+        changed = self._kernel.swarm_tables.keys() & self._kernel.monitor.changed_tables.copy()
+        self._kernel.monitor.changed_tables.intersection_update(changed)
+        words = "another program has changed or deleted it"
+        return [_difference(SWARM_TABLE, Deviation.WRONG, " ".join(table), words=words) for table in sorted(changed)]
+
+    def _restore_swarm_table(self, subject: str) -> None:
+        family, name = subject.split()
+        if text := self._kernel.swarm_tables.get((family, name)):
+            with contextlib.closing(Nftables()) as nft:
+                nft.apply(text)
+        self._kernel.monitor.changed_tables.discard((family, name))
 
     def _bridges(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
         differences: list[Difference] = []
@@ -98,8 +126,12 @@ class LinuxNetworkInspector:
             strange = link.kind == "veth" and link.master in ours and link.name not in known
             if strange and VETH.fullmatch(link.name):
                 differences.append(_difference(VETH_PAIR, Deviation.STRAY, link.name))
-        linkers = [veth for veth in self._kernel.firewall.linkers() if veth not in known]
-        return differences + [_difference(OPENING, Deviation.STRAY, veth) for veth in linkers]
+        linkers = self._kernel.firewall.linkers()
+        for endpoint in _bridged_endpoints(ledger):
+            name = veth_name(endpoint.join.endpoint.endpoint_id)
+            if endpoint.join.openings and self._kernel.options.firewall and name not in linkers:
+                differences.append(_difference(OPENING, Deviation.MISSING, name, endpoint.container_id))
+        return differences + [_difference(OPENING, Deviation.STRAY, veth) for veth in linkers if veth not in known]
 
     def _ports(self, ledger: Ledger) -> list[Difference]:
         """The kernel identifies a port by its host side; the target is not part of the key."""
@@ -129,6 +161,12 @@ class LinuxNetworkInspector:
             await self._networks.create(spec)
         elif difference.kind == VETH_PAIR and not stray:
             await self._mend_veth(difference, ledger)
+        elif difference.kind == OPENING and not stray:
+            for endpoint in ledger.endpoints:
+                if veth_name(endpoint.join.endpoint.endpoint_id) == difference.subject:
+                    await self._sandboxes.open_between(endpoint.join)
+        elif difference.kind in host_firewall.KINDS:
+            await self._kernel.host.call(lambda: self._kernel.host_firewall.mend(difference))
         else:
             await self._kernel.links.call(lambda: self._mend(difference, ledger))
 
@@ -183,8 +221,14 @@ class LinuxNetworkInspector:
                     if each.place == difference.subject
                 ]
                 self._kernel.firewall.publish(wanted)
+            case "swarm firewall table":
+                self._restore_swarm_table(difference.subject)
             case _:
                 self._kernel.firewall.mend(difference, _rules((*ledger.networks, *ledger.changing)))
+                if difference.kind == TABLE_PART:  # All at once, because each port's own repair waits for the log.
+                    self._kernel.firewall.publish(
+                        [port for port, _ in _publications(ledger, self._kernel.options.policy)]
+                    )
 
 
 def _difference(kind: str, deviation: Deviation, subject: str, owner: str = "", words: str = "") -> Difference:

@@ -43,6 +43,11 @@ class Nftables:
         objects: list[dict[str, Any]] = json.loads(self._run(command) or '{"nftables": []}')["nftables"]
         return objects
 
+    def tables(self) -> list[tuple[str, str]]:
+        """Return the family and the name of each table."""
+        listed = (item["table"] for item in self.listing("list tables") if "table" in item)
+        return [(table["family"], table["name"]) for table in listed]
+
     def rules(self, family: str, table: str) -> dict[str, list[str]]:
         """Return the rules of a table by chain, in nft's notation and in order."""
         self._library.nft_ctx_output_set_flags(self._context, 0)

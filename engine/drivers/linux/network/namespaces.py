@@ -53,13 +53,13 @@ class NamespaceThread:
     """One thread, its home namespace, and a queue of jobs that it executes in order."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
+        self.name = name
         self._jobs: queue.SimpleQueue[_Job[Any] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def start(self, netns_fd: int = -1) -> None:
         """Start the thread. netns_fd: its home, which it closes at its end; by default the caller's namespace."""
-        self._thread = threading.Thread(target=self._work, args=(netns_fd,), name=self._name, daemon=True)
+        self._thread = threading.Thread(target=self._work, args=(netns_fd,), name=self.name, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -73,7 +73,7 @@ class NamespaceThread:
         """Run `function` on the thread, in the given namespace. It cannot be cancelled once it is queued: a job takes
         milliseconds, and half a job would leave half an endpoint."""
         if self._thread is None:
-            raise RuntimeError(f"{self._name} is not running")
+            raise RuntimeError(f"{self.name} is not running")
         job = _Job(function, netns_fd)
         self._jobs.put(job)
         with trio.CancelScope(shield=True):
@@ -83,6 +83,8 @@ class NamespaceThread:
         return result
 
     def _work(self, home: int) -> None:
+        with open("/proc/thread-self/comm", "w") as comm:
+            comm.write(self.name)  # nftables reports it as the author of a change (monitor.py).
         if home < 0:
             home = open_current()
         else:

@@ -29,7 +29,7 @@ from engine.aggregates.values.network_drivers import (
 )
 from engine.drivers.linux.network import links, marks, namespaces, netlink
 from engine.drivers.linux.network.links import Link
-from engine.drivers.linux.network.ruleset import BridgeRules
+from engine.drivers.linux.network.ruleset import BRIDGE_GROUP, BridgeRules
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.ports.network import NetworkInventory, NetworkSpec
 from engine.errors import Fault, PortError
@@ -167,6 +167,11 @@ class LinuxNetworks:
     async def prepare(self) -> None:
         """Write the rules that belong to no network. Idempotent."""
         await self._kernel.links.call(self._kernel.prepare)
+        await self._kernel.host.call(self._kernel.host_firewall.prepare)
+
+    async def teardown(self) -> None:
+        if await self._kernel.links.call(self._kernel.teardown):
+            await self._kernel.host.call(self._kernel.host_firewall.teardown)
 
     async def create(self, spec: NetworkSpec) -> None:
         """Create the bridge and its rules, or correct existing ones. All or nothing for a new bridge."""
@@ -185,6 +190,7 @@ class LinuxNetworks:
         rules = rules_of(spec)
         mtu = mtu_of(spec)
         await self._kernel.links.call(lambda: self._create(spec, rules, mtu))
+        await self._kernel.host.call(lambda: self._kernel.host_firewall.add_bridge(rules.bridge))
 
     async def remove(self, spec: NetworkSpec) -> None:
         """Delete the bridge and its rules. Not an error if they are gone."""
@@ -193,6 +199,7 @@ class LinuxNetworks:
             await self._kernel.links.call(lambda: driver.remove(self._kernel.route, spec))
         elif spec.driver in BRIDGED:
             await self._kernel.links.call(lambda: self._remove(spec))
+            await self._kernel.host.call(lambda: self._kernel.host_firewall.remove_bridge(bridge_name(spec)))
         self._kernel.network_names.pop(spec.network_id, None)
 
     async def inventory(self) -> NetworkInventory:
@@ -239,6 +246,7 @@ class LinuxNetworks:
             self._own(spec, found)
             self._configure(spec, found, mtu)
             self._kernel.firewall.add_network(rules)
+            self._kernel.monitor.bridges[rules.bridge] = found.index
         except (OSError, PortError) as error:
             if made:
                 self.delete_link(rules.bridge)
@@ -296,6 +304,8 @@ class LinuxNetworks:
         for address, prefix_length in host_addresses(spec):
             if str(ipaddress.ip_address(address)) not in present:
                 requests.append(links.new_address(bridge.index, address, prefix_length))
+        if not bridge.group:  # An administrator's bridge may have a group of its own.
+            requests.append(links.set_group(bridge.index, BRIDGE_GROUP))
         netlink.transact(route, [*requests, links.set_link(bridge.index, mtu=mtu, up=True)])
         if has_ipv6:
             self._kernel.enable_ipv6_forwarding()
@@ -321,10 +331,13 @@ class LinuxNetworks:
             rules = rules_of(spec)
         except PortError:
             rules = BridgeRules(bridge=bridge_name(spec), subnets=spec.subnets)
+        self._kernel.monitor.bridges.pop(rules.bridge, None)
         self._kernel.firewall.remove_network(rules)
         found = links.find(self._kernel.route, rules.bridge)
         if found is not None and marks.belongs_to(found, spec.network_id):
             self.delete_link(rules.bridge)
+        elif found is not None and found.group == BRIDGE_GROUP and marks.mark_of(found) is None:
+            netlink.transact(self._kernel.route, [links.set_group(found.index, 0)])
 
     def delete_link(self, name: str) -> None:
         """On the link thread. Idempotent."""

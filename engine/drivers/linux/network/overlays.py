@@ -164,6 +164,10 @@ class LinuxOverlays:
         if self._rules.get(table) != text and (table in self._rules or "{" in text):
             nft.apply(text)
             self._rules[table] = text
+        if "{" in text:
+            self._kernel.swarm_tables[table] = text
+        else:
+            self._kernel.swarm_tables.pop(table, None)
 
     # -- devices -------------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,8 @@ MESH_LINK = "vx-ingress"
 PLUGIN_GROUP = 0x1534
 """The group of interfaces behind which containers of network plugins are. The plugin's own rules judge their
 packets."""
+BRIDGE_GROUP = 0x1535
+"""The group of the engine's bridges, by which other firewalls recognise the packets that the engine's rules judge."""
 PAST_THE_BRIDGE = "ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f"
 """A bridge hands frames for these addresses (IEEE 802.1D) to the host on their port, where none of the bridge's rules
 and settings apply. No honest packet of IP has them."""

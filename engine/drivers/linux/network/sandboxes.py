@@ -227,6 +227,10 @@ class LinuxSandboxes:
             netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
             self._hold(container_id, join, self._reserve(join, tolerant=True), netns_fd)
 
+    def joined_veths(self) -> set[str]:
+        """Return the names of the veths that must exist."""
+        return {veth_name(endpoint_id) for _, endpoint_id in self._held}
+
     def let_all_go(self) -> None:
         """Close all resources for sandboxes at the end of the driver. Containers and their DNAT continue."""
         for container_id in list(self._opened):

@@ -25,7 +25,9 @@ from engine.bulkhead import run_forever
 from engine.drivers.linux.network import marks, namespaces, netlink
 from engine.drivers.linux.network.deletion import LinkDeletions
 from engine.drivers.linux.network.firewall import Disabled, Firewall, NftablesFirewall
+from engine.drivers.linux.network.host_firewall import HostFirewall
 from engine.drivers.linux.network.link_driver import LinkDriver
+from engine.drivers.linux.network.monitor import Monitor
 from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
 from engine.drivers.linux.network.ruleset import Policy
 from engine.drivers.ports.network import Join
@@ -82,10 +84,16 @@ class Kernel:
         """If there is one, the threads are at home in its namespace, and only the event loop in the host's."""
         self.options = options
         self.link_drivers = {driver.record.name: driver for driver in drivers}
-        self.links = NamespaceThread("network-links")
+        self.links = NamespaceThread("ishmael-links")
         self._pool_thread = NamespaceThread("network-pool")
         self.names = NamespaceThread("network-names")
         """Opens sockets to name servers on a container's networks, so that no start waits for it."""
+        self.host = NamespaceThread("network-host")
+        """Waits for the host's other firewalls. `host_firewall` may only be used there."""
+        self.host_firewall = HostFirewall(())
+        self._monitor: Monitor | None = None
+        self.swarm_tables: dict[tuple[str, str], str] = {}
+        """The text that has written each table of a swarm's data path, by family and name."""
         self.pool_sysctls: dict[str, str] = {}
         self._pool: SandboxPool | None = None
         self.nursery: trio.Nursery | None = None
@@ -113,6 +121,10 @@ class Kernel:
     def deletions(self) -> LinkDeletions:
         return _running(self._deletions)
 
+    @property
+    def monitor(self) -> Monitor:
+        return _running(self._monitor)
+
     def connects(self, join: Join) -> bool:
         """Whether a container gets an interface on the network."""
         return join.network.driver in BRIDGED or join.network.driver in self.link_drivers or join.network.of_plugin
@@ -125,11 +137,13 @@ class Kernel:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Open everything, write the base rules, and keep the pool full until cancelled. Call it from a thread in the
         engine's namespace."""
-        for thread in (self.links, self._pool_thread, self.names):
+        for thread in (self.links, self._pool_thread, self.names, self.host):
             thread.start(self.uplink.open() if self.uplink else -1)
         try:
             await self.links.call(self._open)
             options = self.options
+            if options.prepared:
+                await self.host.call(self.host_firewall.prepare)
             self._pool = SandboxPool(self._pool_thread, options.pool_size, self.pool_sysctls, options.id_map)
             async with trio.open_nursery() as nursery:
                 self.nursery = nursery
@@ -143,6 +157,8 @@ class Kernel:
             self.nursery = None
             with trio.CancelScope(shield=True):
                 await self.links.call(self._close)
+                await self.host.call(self.host_firewall.close)
+            self.host.stop()
             self._pool_thread.stop()
             self.names.stop()
             self.links.stop()
@@ -159,6 +175,9 @@ class Kernel:
         options = self.options
         policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)
         self._firewall = NftablesFirewall(policy, options.engine_id) if options.firewall else Disabled()
+        if options.firewall and self.uplink is None:  # A rootless engine's bridges are not in the host's namespace.
+            self.host_firewall = HostFirewall(policy.families)
+        self._monitor = Monitor(self.links.name)
         if self.options.prepared:
             self.prepare()
 
@@ -170,6 +189,16 @@ class Kernel:
             with contextlib.closing(NftablesFirewall(Policy(), self.options.engine_id)) as earlier:
                 earlier.withdraw([each for each in earlier.published() if ":" in each.address])
         self._enable_forwarding("net.ipv4.ip_forward", "ip")
+
+    def teardown(self) -> bool:
+        """Delete the engine's tables, unless another engine on this host uses them. Return whether they are gone."""
+        if self.firewall.has_networks():
+            return False
+        # The policy made it safe to turn forwarding on, so that is undone first.
+        for family in self.firewall.dropping_families():
+            namespaces.write_sysctls({"net.ipv4.ip_forward" if family == "ip" else "net.ipv6.conf.all.forwarding": "0"})
+        self.firewall.delete_tables()
+        return True
 
     def enable_ipv6_forwarding(self) -> None:
         """The first network with IPv6 requests this, as in moby; without one the host's setting is not changed."""
@@ -194,11 +223,13 @@ class Kernel:
         for sock in (self._route, self._announcement):
             if sock is not None:
                 sock.close()
+        if self._monitor is not None:
+            self._monitor.close()
         if self._firewall is not None:
             self._firewall.close()
         if self._deletions is not None:
             self._deletions.close()
-        self._route = self._announcement = self._firewall = self._deletions = None
+        self._route = self._announcement = self._firewall = self._deletions = self._monitor = None
 
 
 def _keep_router_advertisements() -> None:
