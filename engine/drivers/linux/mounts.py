@@ -46,6 +46,7 @@ class LinuxMountInspector:
         # The start itself unmounts what no container uses any more, without reporting it.
         allowed = {place for name, place in places.items() if ledger.recovering or name in ledger.in_use}
         allowed.add(f"{os.path.realpath(self._exec_root)}/network")  # see network/uplink.py
+        allowed.add(f"{os.path.realpath(self._exec_root)}/tasks")  # see memory_files.py
         missing = [
             Difference(kind=MOUNT, deviation=Deviation.MISSING, subject=place, owner=name)
             for place, name in wanted.items()
