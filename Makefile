@@ -138,6 +138,11 @@ guest-package: setup tools
 real-builds: setup
 	$(BIN)/python -m scripts.real_builds .tools/real-builds
 
+# After a change of a .proto file.
+.PHONY: proto
+proto: setup
+	$(BIN)/python -m scripts.generate_proto
+
 serve: setup
 	$(BIN)/ishmaeld
 

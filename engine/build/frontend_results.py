@@ -11,7 +11,6 @@ from typing import Annotated
 
 import msgspec
 
-from engine.build import messages as m
 from engine.build.dockerfile.image import PATH
 from engine.build.dockerfile.interface import BuiltImage, Outcome
 from engine.build.dockerfile.platforms import normalized, spelled
@@ -19,6 +18,8 @@ from engine.build.graph import Graph
 from engine.build.manifests import platform_json
 from engine.build.operations import Platform
 from engine.build.outputs import epoch_of, invalid
+from engine.rpc.messages import sorted_dict
+from engine.rpc.proto import buildkit_pb2 as pb
 
 CONFIG, BASE_CONFIG, EPOCH = "containerimage.config", "containerimage.base.config", "source.date.epoch"
 PLATFORMS = "refs.platforms"
@@ -41,7 +42,7 @@ class _Platforms(msgspec.Struct, frozen=True, rename="pascal"):
     platforms: Annotated[tuple[_Named, ...], msgspec.Meta(min_length=1, max_length=100)]
 
 
-def result_of(outcome: Outcome, refer: Callable[[Graph], m.Ref]) -> m.Result:
+def result_of(outcome: Outcome, refer: Callable[[Graph], pb.Ref]) -> pb.Result:
     """Return the outcome of the Dockerfile frontend. refer: gives a graph its reference."""
     metadata = dict(outcome.metadata)
     for image in outcome.images:
@@ -54,18 +55,19 @@ def result_of(outcome: Outcome, refer: Callable[[Graph], m.Ref]) -> m.Result:
         metadata[PLATFORMS] = msgspec.json.encode({"Platforms": named})
     refs = {image.id: refer(image.graph) for image in outcome.images}
     if outcome.multi_platform:
-        return m.Result(refs=m.RefMap(refs=refs), metadata=metadata)
-    return m.Result(ref=next(iter(refs.values()), None), metadata=metadata)
+        return pb.Result(refs=pb.RefMap(refs=refs), metadata=metadata)
+    return pb.Result(ref=next(iter(refs.values()), None), metadata=metadata)
 
 
-def images_of(result: m.Result, graph_of: Callable[[str], Graph], host: Platform) -> tuple[BuiltImage, ...]:
+def images_of(result: pb.Result, graph_of: Callable[[str], Graph], host: Platform) -> tuple[BuiltImage, ...]:
     """Return at least one image. graph_of: finds the graph of a reference. Raises Rejected(INVALID)."""
     refs, platforms = refs_of(result), _platforms(result, host)
-    if result.refs is None and len(platforms) > 1:
+    is_by_platform = result.HasField("refs")
+    if not is_by_platform and len(platforms) > 1:
         raise invalid("cannot export multiple platforms without multi-platform enabled")
     images = []
     for name, platform in platforms.items():
-        ref = refs.get(name if result.refs else "")
+        ref = refs.get(name if is_by_platform else "")
         if ref is None:
             raise invalid(f"failed to find ref for ID {name}")
         config, base, epoch = (
@@ -85,19 +87,20 @@ def images_of(result: m.Result, graph_of: Callable[[str], Graph], host: Platform
     return tuple(images)
 
 
-def refs_of(result: m.Result) -> dict[str, str]:
+def refs_of(result: pb.Result) -> dict[str, str]:
     """Return references by the names of their platforms; "" for a single one."""
-    if result.refs is not None:
-        return {name: ref.id for name, ref in result.refs.refs.items()}
-    return {"": result.ref.id if result.ref is not None else result.plain_ref}
+    if result.HasField("refs"):
+        return {name: ref.id for name, ref in sorted_dict(result.refs.refs).items()}
+    return {"": result.ref.id if result.HasField("ref") else result.plain_ref}
 
 
-def texts_of(result: m.Result, prefix: str) -> dict[str, str]:
+def texts_of(result: pb.Result, prefix: str) -> dict[str, str]:
     """Return the metadata whose names have a prefix."""
-    return {name: value.decode(errors="replace") for name, value in result.metadata.items() if name.startswith(prefix)}
+    metadata = sorted_dict(result.metadata)
+    return {name: value.decode(errors="replace") for name, value in metadata.items() if name.startswith(prefix)}
 
 
-def _platforms(result: m.Result, host: Platform) -> dict[str, Platform]:
+def _platforms(result: pb.Result, host: Platform) -> dict[str, Platform]:
     try:
         if PLATFORMS in result.metadata:
             named = msgspec.json.decode(result.metadata[PLATFORMS], type=_Platforms).platforms
@@ -105,7 +108,7 @@ def _platforms(result: m.Result, host: Platform) -> dict[str, Platform]:
         own = msgspec.json.decode(result.metadata.get(CONFIG) or b"{}", type=_Platform)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise invalid(f"failed to parse the platforms of the result: {error}") from error
-    if result.refs is not None:
+    if result.HasField("refs"):
         raise invalid("unable to export multiple refs, missing platforms mapping")
     platform = normalized(Platform(**msgspec.structs.asdict(own)) if own.os and own.architecture else host)
     return {spelled(platform): platform}

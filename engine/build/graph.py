@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
-from engine.build import wire
 from engine.build.operations import (
     NONE,
     Build,
@@ -32,7 +32,8 @@ from engine.build.operations import (
     Source,
     WorkerConstraints,
 )
-from engine.build.wire import Message
+from engine.rpc.messages import Budget, decode, encode, to_message, to_value
+from engine.rpc.proto import llb_pb2
 
 VERTICES_MAX = 100_000
 MOUNTS_MAX = 1_000
@@ -44,60 +45,51 @@ CUSTOM_NAME = "llb.customname"
 # -- data about vertices outside their digest --------------------------------------------------------------------------
 
 
-class Position(Message, frozen=True):
+class Position(msgspec.Struct, frozen=True):
     """line from 1, character from 0."""
 
-    FIELDS: ClassVar[str] = "line=1:i character=2:i"
     line: int = 0
     character: int = 0
 
 
-class Range(Message, frozen=True):
+class Range(msgspec.Struct, frozen=True):
     """Both ends are included."""
 
-    FIELDS: ClassVar[str] = "start=1:Position end=2:Position"
     start: Position = Position()
     end: Position = Position()
 
 
-class Location(Message, frozen=True):
+class Location(msgspec.Struct, frozen=True):
     """Ranges of one source file, `Graph.files[source]`."""
 
-    FIELDS: ClassVar[str] = "source=1:i ranges=2:*Range"
     source: int = 0
     ranges: tuple[Range, ...] = ()
 
 
-class Locations(Message, frozen=True):
-    FIELDS: ClassVar[str] = "locations=1:*Location"
+class Locations(msgspec.Struct, frozen=True):
     locations: tuple[Location, ...] = ()
 
 
-class SourceFile(Message, frozen=True):
+class SourceFile(msgspec.Struct, frozen=True):
     """A file from which vertices were created. definition: the graph from which it was read."""
 
-    FIELDS: ClassVar[str] = "filename=1:s data=2:b definition=3:b language=4:s"
     filename: str = ""
     data: bytes = b""
     definition: bytes = b""
     language: str = ""
 
 
-class ProgressGroup(Message, frozen=True):
+class ProgressGroup(msgspec.Struct, frozen=True):
     """Vertices that are shown as one. weak: the group is only shown if one of its members has output."""
 
-    FIELDS: ClassVar[str] = "id=1:s name=2:s weak=3:t"
     id: str = ""
     name: str = ""
     weak: bool = False
 
 
-class Resources(Message, frozen=True):
+class Resources(msgspec.Struct, frozen=True):
     """Limits of a process. memory in bytes, period and quota in microseconds; 0 means no limit."""
 
-    FIELDS: ClassVar[str] = (
-        "memory=1:i memory_swap=2:i cpu_shares=3:u cpu_period=4:u cpu_quota=5:i cpuset_cpus=6:s cpuset_mems=7:s"
-    )
     memory: int = 0
     memory_swap: int = 0
     cpu_shares: int = 0
@@ -107,19 +99,14 @@ class Resources(Message, frozen=True):
     cpuset_mems: str = ""
 
 
-class ExportCache(Message, frozen=True):
-    FIELDS: ClassVar[str] = "value=1:t"
+class ExportCache(msgspec.Struct, frozen=True):
     value: bool = False
 
 
-class Metadata(Message, frozen=True):
+class Metadata(msgspec.Struct, frozen=True):
     """ignore_cache: run it even if its key is known (`--no-cache`). description: `llb.customname` is the name for
     users. capabilities: what the solver must support."""
 
-    FIELDS: ClassVar[str] = (
-        "ignore_cache=1:t description=2:{s,s} export_cache=4:ExportCache capabilities=5:{s,t} "
-        "progress_group=6:ProgressGroup resources=7:Resources"
-    )
     ignore_cache: bool = False
     description: Mapping[str, str] = {}
     export_cache: ExportCache | None = None
@@ -128,14 +115,12 @@ class Metadata(Message, frozen=True):
     resources: Resources | None = None
 
 
-class _SourceMap(Message, frozen=True):
-    FIELDS: ClassVar[str] = "locations=1:{s,Locations} files=2:*SourceFile"
+class _SourceMap(msgspec.Struct, frozen=True):
     locations: Mapping[str, Locations] = {}
     files: tuple[SourceFile, ...] = ()
 
 
-class _Definition(Message, frozen=True):
-    FIELDS: ClassVar[str] = "operations=1:*b metadata=2:{s,Metadata} source=3:_SourceMap"
+class _Definition(msgspec.Struct, frozen=True):
     operations: tuple[bytes, ...] = ()
     metadata: Mapping[str, Metadata] = {}
     source: _SourceMap | None = None
@@ -174,11 +159,22 @@ def digest_of(encoded: bytes) -> Digest:
     return Digest("sha256:" + hashlib.sha256(encoded).hexdigest())
 
 
+def encode_op(op: Op) -> bytes:
+    """Return the bytes that Go writes, which puts the member of a `oneof` last, whatever its number.
+
+    Raises:
+        ValueError: A number is out of range, or a string is not valid Unicode.
+    """
+    rest = Op(inputs=op.inputs, platform=op.platform, constraints=op.constraints)
+    operation = replace(op, inputs=(), platform=None, constraints=None)
+    return encode(to_message(rest, llb_pb2.Op)) + encode(to_message(operation, llb_pb2.Op))
+
+
 def vertex(operation: Operation, inputs: Sequence[Input] = (), platform: Platform | None = None) -> Vertex:
     """Create a vertex, with the same bytes and digest as in BuildKit."""
     given: dict[str, Any] = {type(operation).__name__.lower(): operation}
     op = Op(**given, inputs=tuple(inputs), platform=platform, constraints=WorkerConstraints())
-    encoded = wire.encode(op)
+    encoded = encode_op(op)
     return Vertex(digest=digest_of(encoded), operation=operation, inputs=op.inputs, platform=platform, encoded=encoded)
 
 
@@ -186,24 +182,23 @@ def to_definition(graph: Graph) -> bytes:
     """Return BuildKit's `Definition`."""
     operations = [one.encoded for one in graph.vertices.values()]
     if graph.result is not None:
-        operations.append(wire.encode(Op(inputs=(graph.result,))))
+        operations.append(encode_op(Op(inputs=(graph.result,))))
     locations = {str(digest): Locations(locations=places) for digest, places in graph.locations.items()}
     source = _SourceMap(locations=locations, files=graph.files) if locations or graph.files else None
-    return wire.encode(
-        _Definition(
-            operations=tuple(operations),
-            metadata={str(digest): one for digest, one in graph.metadata.items()},
-            source=source,
-        )
-    )
+    metadata = {str(digest): one for digest, one in graph.metadata.items()}
+    definition = _Definition(operations=tuple(operations), metadata=metadata, source=source)
+    return encode(to_message(definition, llb_pb2.Definition))
 
 
 def from_definition(definition: bytes) -> Graph:
     """Read and check a client's `Definition`. One without operations is an empty tree. Raises Rejected(INVALID)."""
     try:
-        budget = wire.Budget()
-        read = wire.decode(definition, _Definition, budget)
-        ops = {digest_of(encoded): (wire.decode(encoded, Op, budget), encoded) for encoded in read.operations}
+        budget = Budget()
+        read = to_value(decode(definition, llb_pb2.Definition), _Definition, budget)
+        ops = {
+            digest_of(encoded): (to_value(decode(encoded, llb_pb2.Op), Op, budget), encoded)
+            for encoded in read.operations
+        }
     except ValueError as error:
         raise _invalid(f"failed to parse llb proto op: {error}") from error
     if not ops:

@@ -19,8 +19,7 @@ from typing import Any, NewType
 import msgspec
 from msgspec.structs import replace
 
-from engine.build import wire
-from engine.build.graph import Vertex
+from engine.build.graph import Vertex, encode_op
 from engine.build.operations import (
     NONE,
     CacheOptions,
@@ -155,7 +154,7 @@ def _digest(*parts: str) -> str:
 
 def _encoded(operation: Operation, platform: Platform | None) -> str:
     given: dict[str, Any] = {type(operation).__name__.lower(): operation}
-    return "sha256:" + hashlib.sha256(wire.encode(Op(**given, platform=platform))).hexdigest()
+    return "sha256:" + hashlib.sha256(encode_op(Op(**given, platform=platform))).hexdigest()
 
 
 # -- a process ---------------------------------------------------------------------------------------------------------

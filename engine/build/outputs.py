@@ -15,7 +15,6 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import regexp
 from engine.aggregates.values.descriptor import Codec
 from engine.aggregates.values.reference import Reference, parse
-from engine.build.messages import Exporter
 
 STORED, ARCHIVED, FILES = ("moby", "image"), ("oci", "docker"), ("local", "tar")
 EPOCH_S_MAX = 9_000_000_000
@@ -24,6 +23,13 @@ _ANNOTATION = regexp.compile(r"annotation(?:-([a-z-]+))?(?:\[([A-Za-z0-9_/-]+)\]
 _PLACES = ("manifest", "manifest-descriptor", "index", "index-descriptor")
 _LEVELS_MAX = {"gzip": 9, "zstd": 22, "uncompressed": 22}
 _TRUE, _FALSE = ("", "1", "t", "true"), ("0", "f", "false")
+
+
+class Exporter(msgspec.Struct, frozen=True, kw_only=True):
+    """An output, or the place of a cache, as a client names it."""
+
+    type: str = ""
+    attributes: Mapping[str, str] = {}
 
 
 class Annotation(msgspec.Struct, frozen=True, kw_only=True):

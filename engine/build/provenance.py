@@ -21,7 +21,6 @@ from engine.build.manifests import Attestation, Json, digest_set, package_url, p
 from engine.build.operations import Exec, FileAction, Network, Platform, SecretOptions, SecretVariable, Source, User
 from engine.build.outputs import flag, invalid, one_of
 from engine.build.redaction import ARGUMENT, without_credentials
-from engine.build.wire import Message
 
 _TYPE_V02 = "https://mobyproject.org/buildkit@v1"
 _TYPE_V1 = "https://github.com/moby/buildkit/blob/master/docs/attestations/slsa-definitions.md"
@@ -237,7 +236,7 @@ def _go(value: object) -> object:
         return [_go(each) for each in value]
     if isinstance(value, Mapping):
         return {name: _go(each) for name, each in value.items() if name not in _LEFT_OUT}
-    if not isinstance(value, Message):
+    if not isinstance(value, msgspec.Struct):
         return without_credentials(value) if isinstance(value, str) else value
     fields = {
         _GO_NAMES.get(name) or regexp.sub(r"_(.)", lambda match: match[1].upper(), name): _go(each)

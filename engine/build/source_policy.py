@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgspec
+
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import regexp
-from engine.build.messages import PolicyRule, Selector
 from engine.build.operations import Source
 
 ALLOW, DENY, CONVERT = range(3)
@@ -18,6 +19,30 @@ WILDCARD, EXACT = range(2)
 EQUAL, NOT_EQUAL = range(2)
 CONVERSIONS_MAX = 20
 LENGTH_MAX = 4096
+
+
+class Constraint(msgspec.Struct, frozen=True, kw_only=True):
+    """A condition for an attribute of a source."""
+
+    key: str = ""
+    value: str = ""
+    condition: int = EQUAL
+
+
+class Selector(msgspec.Struct, frozen=True, kw_only=True):
+    """The sources to which a rule applies. kind: how `identifier` is matched."""
+
+    identifier: str = ""
+    kind: int = WILDCARD
+    constraints: tuple[Constraint, ...] = ()
+
+
+class PolicyRule(msgspec.Struct, frozen=True, kw_only=True):
+    """What happens to the selected sources. update: for CONVERT, the new identifier and attributes."""
+
+    action: int = ALLOW
+    selector: Selector = Selector()
+    update: Source = Source()
 
 
 def checked(source: Source, rules: Sequence[PolicyRule]) -> Source:

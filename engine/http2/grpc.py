@@ -1,6 +1,6 @@
 """gRPC over HTTP/2: messages with a header of five bytes, and a status in the trailers.
 
-Owns both sides: a server with a table of methods, and a client. Messages are bytes here; engine/build/messages.py
+Owns both sides: a server with a table of methods, and a client. Messages are bytes here; engine/rpc/messages.py
 decodes them. Source: grpc/grpc doc/PROTOCOL-HTTP2.md.
 """
 

@@ -11,15 +11,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from google.protobuf.json_format import MessageToDict
 from quart import Response
 
 from engine.aggregates.values.cluster import NodeID
 from engine.api.http.app import EngineApp
 from engine.api.http.request import request
 from engine.api.http.responses import JSON
-from engine.build import wire
 from engine.monitoring.network_tables import ENDPOINTS, Entry, node_addresses, tables_of
 from engine.planning.services.items import Assigned
+from engine.rpc.messages import encode
 
 WRITING = ("join", "joinnetwork", "leavenetwork", "createentry", "updateentry", "deleteentry")
 READ_ONLY = "this engine has no gossip: its tables follow the cluster's log, and change only through the Docker API"
@@ -108,11 +109,13 @@ def _peers(assigned: Assigned, nodes: Iterable[NodeID]) -> _Reply:
 
 def _entry(key: str, entry: Entry) -> _Reply:
     """The value is protobuf: in base64, or raw with `unsafe`. With `decode`, which moby lacks, it is JSON."""
+    shown: object
     if "decode" in request.args:
-        value = msgspec.json.encode(entry.record)
+        shown = MessageToDict(entry.record, always_print_fields_with_no_presence=True, preserving_proto_field_name=True)
+        value = msgspec.json.encode(shown)
     else:
-        value = wire.encode(entry.record) if "unsafe" in request.args else base64.b64encode(wire.encode(entry.record))
-    shown = entry.record if "decode" in request.args else value.decode(errors="replace")
+        value = encode(entry.record) if "unsafe" in request.args else base64.b64encode(encode(entry.record))
+        shown = value.decode(errors="replace")
     text = f"k:`{key}` -> v:`{value.decode(errors='surrogateescape')}` owner:`{entry.owner}`"
     return _Reply(text, {"key": key, "value": shown, "owner": entry.owner})
 

@@ -6,39 +6,15 @@ Source: moby daemon/libnetwork/agent.proto, drivers/overlay/overlay.proto.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.subnet import mac_address, overlap
-from engine.build.wire import Message
 from engine.planning.services.items import Assigned, BackendsItem, NetworkItem
+from engine.rpc.proto.networkdb_pb2 import EndpointRecord, PeerRecord
 
 ENDPOINTS, OVERLAY_PEERS = "endpoint_table", "overlay_peer_table"
-
-
-class EndpointRecord(Message, frozen=True):
-    """Without `ingress_ports`, which only endpoints on the ingress network have. The mesh here needs none."""
-
-    FIELDS: ClassVar[str] = (
-        "name=1:s service_name=2:s service_id=3:s virtual_ip=4:s endpoint_ip=5:s aliases=7:*s task_aliases=8:*s "
-        "service_disabled=9:t"
-    )
-    name: str = ""
-    service_name: str = ""
-    service_id: str = ""
-    virtual_ip: str = ""
-    endpoint_ip: str = ""
-    aliases: tuple[str, ...] = ()
-    task_aliases: tuple[str, ...] = ()
-    service_disabled: bool = False
-
-
-class PeerRecord(Message, frozen=True):
-    FIELDS: ClassVar[str] = "endpoint_ip=1:s endpoint_mac=2:s tunnel_endpoint_ip=3:s"
-    endpoint_ip: str = ""
-    endpoint_mac: str = ""
-    tunnel_endpoint_ip: str = ""
 
 
 class Entry(NamedTuple):
@@ -63,7 +39,11 @@ def tables_of(assigned: Assigned, reference: str) -> dict[str, dict[str, Entry]]
         endpoints[address] = Entry(owner, record)
         if not network.settings.driver_record.is_plugin:
             length = next(pool.subnet.partition("/")[2] for pool in network.pools if overlap(pool.subnet, address))
-            peer = PeerRecord(f"{address}/{length}", mac or mac_address(address, b""), nodes.get(owner, ""))
+            peer = PeerRecord(
+                endpoint_ip=f"{address}/{length}",
+                endpoint_mac=mac or mac_address(address, b""),
+                tunnel_endpoint_ip=nodes.get(owner, ""),
+            )
             peers[address] = Entry(owner, peer)
     return {ENDPOINTS: endpoints, OVERLAY_PEERS: peers}
 
@@ -84,5 +64,7 @@ def _members(assigned: Assigned, network: SwarmNetworkState) -> Iterator[tuple[N
             )
             yield task.node_id, record, ""
     for guest in (each for each in network.guests.values() if each.addresses):
-        record = EndpointRecord("".join(guest.names[:1]), endpoint_ip=guest.addresses[0], task_aliases=guest.names[1:])
+        record = EndpointRecord(
+            name="".join(guest.names[:1]), endpoint_ip=guest.addresses[0], task_aliases=guest.names[1:]
+        )
         yield guest.node_id, record, guest.mac_address

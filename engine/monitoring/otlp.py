@@ -1,4 +1,4 @@
-"""OTLP for traces: its messages, and their export over HTTP or gRPC.
+"""OTLP for traces: the export of spans over HTTP or gRPC.
 
 Source: opentelemetry-proto, trace/v1/trace.proto and docs/specification.md.
 """
@@ -7,75 +7,23 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Mapping
-from typing import ClassVar, cast
+from typing import cast
 from urllib.parse import unquote, urlsplit
 
 import httpx
 import trio
 
 from engine.aggregates.values.traceparent import EXPORT_SPANS
-from engine.build.wire import Message
 from engine.errors import PortError, ungrouped
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone
 from engine.monitoring.posting import DEADLINE_S, post
+from engine.rpc.proto.otlp_pb2 import Status, Value
 from engine.sockets.http_transport import HttpTransport
 from engine.sockets.tls_stream import TlsStream
 
 INTERNAL, SERVER = 1, 2
-
-
-class Value(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "text=1:s number=3:i"
-    text: str = ""
-    number: int = 0
-
-
-class Status(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "code=3:u"
-    code: int = 0
-
-
 FAILED = Status(code=2)
-
-
-class Span(Message, frozen=True, kw_only=True):
-    """A list of attributes has the encoding of a map."""
-
-    FIELDS: ClassVar[str] = (
-        "trace_id=1:b span_id=2:b parent_id=4:b name=5:s kind=6:u began_ns=7:f ended_ns=8:f attributes=9:{s,Value}"
-        " status=15:Status"
-    )
-    trace_id: bytes = b""
-    span_id: bytes = b""
-    parent_id: bytes = b""
-    name: str = ""
-    kind: int = 0
-    began_ns: int = 0
-    ended_ns: int = 0
-    attributes: Mapping[str, Value] = {}
-    status: Status | None = None
-
-
-class ScopeSpans(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "spans=2:*Span"
-    spans: tuple[Span, ...] = ()
-
-
-class Resource(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "attributes=1:{s,Value}"
-    attributes: Mapping[str, Value] = {}
-
-
-class ResourceSpans(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "resource=1:Resource scopes=2:*ScopeSpans"
-    resource: Resource | None = None
-    scopes: tuple[ScopeSpans, ...] = ()
-
-
-class ExportRequest(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "resources=1:*ResourceSpans"
-    resources: tuple[ResourceSpans, ...] = ()
 
 
 def attributes(values: Mapping[str, str | int]) -> dict[str, Value]:

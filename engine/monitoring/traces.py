@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Mapping
 
 import trio
-from msgspec.structs import replace
 from quart import Response
 
 from engine.aggregates import build
@@ -22,10 +21,11 @@ from engine.aggregates.values.traceparent import traceparent
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
 from engine.api.http.versions import ENGINE_VERSION
-from engine.build.wire import encode
 from engine.errors import PortError
 from engine.monitoring import otlp
 from engine.reactors.base import ReactorContext, follow_log
+from engine.rpc.messages import encode, valid_text
+from engine.rpc.proto import otlp_pb2
 
 logger = logging.getLogger("ishmael.traces")
 SPANS_MAX, BATCHES_MAX, BATCH_BYTES_MAX = 2048, 16, 1 << 20
@@ -40,22 +40,28 @@ class Tracer:
         self._url, self._environment, self._context = url, environment, context
         service = {"service.name": environment.get("OTEL_SERVICE_NAME", "ishmaeld"), "service.version": ENGINE_VERSION}
         named = otlp.pairs(environment.get("OTEL_RESOURCE_ATTRIBUTES", ""))
-        self._resource = otlp.Resource(attributes=otlp.attributes(service | named))
-        self._spans: deque[otlp.Span] = deque(maxlen=SPANS_MAX)
+        self._resource = otlp_pb2.Resource(attributes=otlp.attributes(service | named))
+        self._spans: deque[otlp_pb2.Span] = deque(maxlen=SPANS_MAX)
         self._batches: deque[bytes] = deque(maxlen=BATCHES_MAX)
-        self._builds: dict[str, dict[str, otlp.Span]] = {}
+        self._builds: dict[str, dict[str, otlp_pb2.Span]] = {}
         """The open spans of each build, by the part of their step; its own is at ""."""
 
-    def _begin(self, name: str, trace_id: str, parent_id: bytes, at: int) -> otlp.Span:
+    def _begin(self, name: str, trace_id: str, parent_id: bytes, at: int) -> otlp_pb2.Span:
         token = self._context.entropy.token
         trace = bytes.fromhex(trace_id) if regexp.fullmatch("[0-9a-f]{32}", trace_id) else token(16)
-        return otlp.Span(
-            trace_id=trace, span_id=token(8), parent_id=parent_id, name=name[:256], kind=otlp.INTERNAL, began_ns=at
+        return otlp_pb2.Span(
+            trace_id=trace,
+            span_id=token(8),
+            parent_id=parent_id,
+            name=valid_text(name[:256]),
+            kind=otlp.INTERNAL,
+            began_ns=at,
         )
 
-    def _end(self, span: otlp.Span, at: int, facts: Mapping[str, str | int], *, failed: bool = False) -> None:
+    def _end(self, span: otlp_pb2.Span, at: int, facts: Mapping[str, str | int], *, failed: bool = False) -> None:
         status = otlp.FAILED if failed else None
-        self._spans.append(replace(span, ended_ns=at, attributes=otlp.attributes(facts), status=status))
+        span.MergeFrom(otlp_pb2.Span(ended_ns=at, attributes=otlp.attributes(facts), status=status))
+        self._spans.append(span)
 
     async def __call__(self, request: EngineRequest, route: Route) -> Response:
         parent = traceparent(request.headers.get("traceparent", ""))
@@ -73,7 +79,8 @@ class Tracer:
                 "http.response.status_code": status,
                 "ishmael.correlation": correlation,
             }
-            self._end(replace(span, kind=otlp.SERVER), now_ns(), facts, failed=status >= 500)
+            span.kind = otlp.SERVER
+            self._end(span, now_ns(), facts, failed=status >= 500)
 
         request.at_end(record)
         response = await route()
@@ -117,9 +124,11 @@ class Tracer:
         while True:
             await trio.sleep(BATCH_S)
             if self._spans:
-                own = otlp.ResourceSpans(resource=self._resource, scopes=(otlp.ScopeSpans(spans=tuple(self._spans)),))
+                own = otlp_pb2.ResourceSpans(
+                    resource=self._resource, scopes=(otlp_pb2.ScopeSpans(spans=tuple(self._spans)),)
+                )
                 self._spans.clear()
-                self._batches.appendleft(await trio.to_thread.run_sync(encode, otlp.ExportRequest(resources=(own,))))
+                self._batches.appendleft(encode(otlp_pb2.ExportRequest(resources=(own,))))
             try:
                 for _ in range(len(self._batches)):
                     await collector.export(self._batches.popleft())

@@ -20,4 +20,4 @@ def test_an_engine_starts_without_the_builder() -> None:
     modules = subprocess.run((sys.executable, "-c", program), capture_output=True, text=True, check=True).stdout.split()
     own = {name.rpartition(".")[2] for name in modules if name.startswith("engine.reactors.build.")}
     assert own == {"standby", "processes"}
-    assert not {"engine.build.dockerfile.frontend", "engine.build.messages"} & set(modules)
+    assert not {"engine.build.dockerfile.frontend", "engine.rpc.proto.buildkit_pb2"} & set(modules)

@@ -56,6 +56,8 @@ def parameters(function: object) -> str:
 def test_no_other_module_reads_private_names_of_libraries() -> None:
     defined, used = set(PUBLIC_DESPITE_UNDERSCORE), set()
     for path, nodes in modules().items():
+        if path.endswith("_pb2.py"):  # the library's own generator has written it
+            continue
         for node in nodes:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
                 defined.add(node.name)

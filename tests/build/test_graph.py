@@ -7,8 +7,8 @@ import hashlib
 import pytest
 
 from engine.aggregates.decider import Rejected
-from engine.build import wire
-from engine.build.graph import CUSTOM_NAME, Graph, Metadata, from_definition, to_definition, vertex
+from engine.build import graph, operations
+from engine.build.graph import CUSTOM_NAME, Graph, Metadata, encode_op, from_definition, to_definition, vertex
 from engine.build.operations import (
     Copy,
     Exec,
@@ -25,6 +25,8 @@ from engine.build.operations import (
     Source,
     User,
 )
+from engine.rpc.messages import encode, to_message
+from engine.rpc.proto import llb_pb2
 
 
 def image_and_run() -> Graph:
@@ -42,10 +44,16 @@ def image_and_run() -> Graph:
 
 def test_bytes_are_those_of_protobuf() -> None:
     source = Source(identifier="local://x", attributes={"b": "2", "a": ""})
-    assert wire.encode(source) == b"\x0a\x09local://x\x12\x05\x0a\x01a\x12\x00\x12\x06\x0a\x01b\x12\x012"
-    assert wire.encode(Mount(input=-1)) == b"\x08" + b"\xff" * 9 + b"\x01"
-    assert wire.encode(User(by_id=0)) == b"\x10\x00"
-    assert wire.decode(wire.encode(Mount(input=-1, dest="/a")), Mount) == Mount(input=-1, dest="/a")
+    encoded = b"\x0a\x09local://x\x12\x05\x0a\x01a\x12\x00\x12\x06\x0a\x01b\x12\x012"
+    assert encode_op(Op(source=source, platform=Platform())) == b"\x52\x00\x1a\x1a" + encoded, "the operation is last"
+    assert encode(to_message(Mount(input=-1), llb_pb2.Mount)) == b"\x08" + b"\xff" * 9 + b"\x01"
+    assert encode(to_message(User(by_id=0), llb_pb2.User)) == b"\x10\x00"
+
+
+def test_values_and_messages_have_the_same_fields() -> None:
+    for name, message in llb_pb2.DESCRIPTOR.message_types_by_name.items():
+        value = getattr(operations, name, None) or getattr(graph, name, None) or getattr(graph, f"_{name}")
+        assert set(value.__struct_fields__) == set(message.fields_by_name), name
 
 
 def test_a_digest_is_that_of_the_bytes() -> None:
@@ -114,8 +122,8 @@ def test_a_chain_of_many_vertices_needs_no_deep_stack() -> None:
 
 
 def test_unknown_fields_are_ignored_and_kept_in_the_digest() -> None:
-    op = wire.encode(Op(source=Source(identifier="local://x"))) + b"\xf8\x01\x01"
-    last = wire.encode(Op(inputs=(Input(digest="sha256:" + hashlib.sha256(op).hexdigest()),)))
+    op = encode_op(Op(source=Source(identifier="local://x"))) + b"\xf8\x01\x01"
+    last = encode_op(Op(inputs=(Input(digest="sha256:" + hashlib.sha256(op).hexdigest()),)))
     definition = b"".join(b"\x0a" + bytes([len(part)]) + part for part in (op, last))
     (only,) = from_definition(definition).vertices.values()
     assert only.encoded == op

@@ -8,12 +8,17 @@ import random
 import pytest
 
 from engine.aggregates.decider import Rejected
-from engine.build import messages as m
-from engine.build import wire
-from engine.build.graph import from_definition, to_definition
+from engine.build import operations as op
+from engine.build.graph import Graph, from_definition, to_definition, vertex
+from engine.rpc.messages import ELEMENTS_MAX, decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
 from tests.build.test_graph import image_and_run
 
 TRIES = 3_000
+
+
+def field(number: int, content: bytes) -> bytes:
+    return bytes([number << 3 | 2]) + encode(pb.Data(data=content))[1:] if content else bytes([number << 3 | 2, 0])
 
 
 def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
@@ -37,36 +42,44 @@ def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
             graph = from_definition(bytes(body))
         except Rejected:
             continue
-        for vertex in graph.vertices.values():
-            assert all(each.digest in graph.vertices for each in vertex.inputs)
+        for step in graph.vertices.values():
+            assert all(each.digest in graph.vertices for each in step.inputs)
 
 
 def test_messages_that_hold_themselves_do_not_exhaust_the_stack() -> None:
     """BLD-08."""
     body = b""
     for _ in range(20_000):
-        body = b"\x1a" + wire._varint(len(body)) + body
+        body = field(3, body)
     with contextlib.suppress(Rejected):
-        from_definition(b"\x1a" + wire._varint(len(body)) + body)
+        from_definition(field(3, body))
 
 
 def test_requests_of_random_bytes_are_refused_in_words() -> None:
     """BLD-08: for every message that a client may send first."""
     chance = random.Random(7)
-    for kind in (m.SolveRequest, m.BridgeSolveRequest, m.ReturnRequest, m.StatusRequest, m.PruneRequest):
+    for kind in (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest, pb.StatusRequest, pb.PruneRequest):
         for _ in range(TRIES // 10):
             try:
-                wire.decode(chance.randbytes(chance.randint(0, 60)), kind)
+                decode(chance.randbytes(chance.randint(0, 60)), kind)
             except ValueError:
                 continue
 
 
 def test_messages_of_very_many_small_parts_are_refused() -> None:
     """BLD-08: also if they are spread over the operations of a graph."""
-    many = b"\x4a\0" * (wire.ELEMENTS_MAX + 1)
+    many = b"\x4a\0" * (ELEMENTS_MAX + 1)
     with pytest.raises(ValueError, match="too many elements"):
-        wire.decode(many, m.SolveRequest)
+        decode(many, pb.SolveRequest)
+    with pytest.raises(ValueError, match="too many elements"):
+        decode(field(8, b"\x22\0" * (ELEMENTS_MAX + 1)), pb.SolveRequest)
     operation = b"\x0a\0" * 50_000
-    part = b"\x0a" + wire._varint(len(operation)) + operation
+    part = field(1, operation)
     with pytest.raises(Rejected, match="too many elements"):
-        from_definition(part * (wire.ELEMENTS_MAX // 50_000 + 1))
+        from_definition(part * (ELEMENTS_MAX // 50_000 + 1))
+
+
+def test_a_step_with_too_many_actions_is_refused() -> None:
+    step = vertex(op.File(actions=(op.FileAction(input=op.NONE, secondary_input=op.NONE, rm=op.Remove()),) * 1001))
+    with pytest.raises(Rejected, match="more than 1000"):
+        from_definition(to_definition(Graph(vertices={step.digest: step}, result=op.Input(digest=step.digest))))

@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.aggregates.decider import Rejected
-from engine.build import messages as m
 from engine.build.cache_format import FIELD, parse_cache
 from engine.build.frontend_results import BASE_CONFIG, CONFIG, EPOCH, PLATFORMS, images_of
 from engine.build.graph import Graph
 from engine.build.operations import Platform, Source
-from engine.build.outputs import attestations_of, cache_output_of, output_of
+from engine.build.outputs import Exporter, attestations_of, cache_output_of, output_of
 from engine.build.redaction import without_arguments, without_values
-from engine.build.source_policy import checked
+from engine.build.source_policy import PolicyRule, Selector, checked
 from engine.reactors.build.image_document import with_layers
+from engine.rpc.proto import buildkit_pb2 as pb
 
 NAMES = st.sampled_from(f"{FIELD} key layers made_at rootfs diff_ids Platforms ID Platform os history created".split())
 VALUES = st.recursive(
@@ -39,7 +39,7 @@ def test_any_cache(body: bytes) -> None:
 @given(st.dictionaries(st.sampled_from((CONFIG, BASE_CONFIG, EPOCH, PLATFORMS)), DOCUMENTS))
 def test_any_result_of_a_frontend(metadata: dict[str, bytes]) -> None:
     with suppress(Rejected):
-        for image in images_of(m.Result(metadata=metadata), lambda _: Graph(), Platform(os="linux")):
+        for image in images_of(pb.Result(metadata=metadata), lambda _: Graph(), Platform(os="linux")):
             with_layers(image.config, (), 1, image.base_config)
 
 
@@ -47,13 +47,13 @@ def test_any_result_of_a_frontend(metadata: dict[str, bytes]) -> None:
 def test_any_attributes(attributes: dict[str, str]) -> None:
     with suppress(Rejected):
         attestations_of(attributes)
-        output_of(exporter := m.Exporter(type="image", attributes=attributes), 0)
+        output_of(exporter := Exporter(type="image", attributes=attributes), 0)
         cache_output_of(exporter)
 
 
 @given(st.integers(0, 3), PATTERNS, PATTERNS, PATTERNS)
 def test_any_policy(action: int, pattern: str, update: str, source: str) -> None:
-    rule = m.PolicyRule(action=action, selector=m.Selector(identifier=pattern), update=Source(identifier=update))
+    rule = PolicyRule(action=action, selector=Selector(identifier=pattern), update=Source(identifier=update))
     with suppress(Rejected):
         checked(Source(identifier=source), (rule,))
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.build import messages as m
-from engine.build.wire import decode, encode
 from engine.http2 import grpc
 from engine.http2.connection import Connection
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
 from tests.compat.test_build import write
 from tests.support.buildx import install_buildx
 from tests.support.engine import Engine
@@ -48,8 +48,7 @@ def test_requests_that_are_no_text_are_refused_without_a_traceback(engine: Engin
         ("Solve", b"\x0a\x01\xff"),
         ("Solve", b"\x32\x01\xff"),
         ("Solve", b"\x3a" + bytes((len(attribute),)) + attribute),
-        ("UpdateBuildHistory", b"\x1a\x01\xff"),
-        ("UpdateBuildHistory", encode(m.HistoryUpdate(ref="\udcff", delete=True))),
+        ("UpdateBuildHistory", b"\x0a\x01\xff\x18\x01"),
         ("ListenBuildHistory", b"\xff"),
     ):
         with pytest.RaisesGroup(grpc.Status, flatten_subgroups=True) as refused:
@@ -60,10 +59,10 @@ def test_requests_that_are_no_text_are_refused_without_a_traceback(engine: Engin
     assert "Traceback" not in engine.log.read_text()
 
 
-def history(engine: Engine, **wanted: object) -> list[m.HistoryRecord]:
-    request = encode(m.HistoryRequest(early_exit=True, **wanted))  # type: ignore[arg-type]
-    found = [decode(answer, m.HistoryEvent) for answer in trio.run(ask, engine, "ListenBuildHistory", request)]
-    return [event.record for event in found if event.record is not None]
+def history(engine: Engine, **wanted: object) -> list[pb.HistoryRecord]:
+    request = encode(pb.HistoryRequest(early_exit=True, **wanted))  # type: ignore[arg-type]
+    found = [decode(answer, pb.HistoryEvent) for answer in trio.run(ask, engine, "ListenBuildHistory", request)]
+    return [event.record for event in found if event.HasField("record")]
 
 
 def test_past_builds_are_listed_after_a_restart_and_removed_when_asked(engine: Engine, tmp_path: Path) -> None:
@@ -79,10 +78,10 @@ def test_past_builds_are_listed_after_a_restart_and_removed_when_asked(engine: E
     engine.restart()
     first, second, failed = history(engine)
     assert (first.total_steps, first.cached_steps, second.total_steps, second.cached_steps) == (2, 0, 2, 2)
-    assert second.ref == reference and second.completed is not None and second.error is None
-    assert failed.error is not None and "exit code: 3" in failed.error.message
+    assert second.ref == reference and second.HasField("completed") and not second.HasField("error")
+    assert failed.HasField("error") and "exit code: 3" in failed.error.message
     assert "hidden" not in str((first, second))
     assert history(engine, ref=reference) == [second]
     assert history(engine, ref="buildx-test-history-api-feature") == history(engine, active_only=True) == []
-    trio.run(ask, engine, "UpdateBuildHistory", encode(m.HistoryUpdate(ref=reference, delete=True)))
+    trio.run(ask, engine, "UpdateBuildHistory", encode(pb.HistoryUpdate(ref=reference, delete=True)))
     assert history(engine) == [first, failed]

@@ -13,17 +13,17 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from engine.build import messages as m
 from engine.build import operations as op
 from engine.build.dockerfile.steps import Output, Step, assemble
 from engine.build.graph import to_definition
-from engine.build.wire import decode, encode
 from engine.http2.connection import Connection
 from engine.http2.grpc import Caller, Status
 from engine.reactors.build.bridge import SERVICE
 from engine.reactors.build.solver import DEFINITION
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
 from tests.compat.test_build import write
 from tests.compat.test_buildx import build
 from tests.support.audit import TRASH, settled_without_leaks
@@ -68,9 +68,9 @@ async def calling(stream: Any) -> AsyncIterator[Caller]:
         nursery.cancel_scope.cancel()
 
 
-def solving(name: str, result: Output) -> m.SolveRequest:
-    exporter = m.Exporter(type="moby", attributes={"name": name})
-    return m.SolveRequest(ref=name, definition=to_definition(assemble(result)), exporters=(exporter,))
+def solving(name: str, result: Output | None, **fields: Any) -> pb.SolveRequest:
+    exporter = pb.Exporter(type="moby", attributes={"name": name})
+    return pb.SolveRequest(ref=name, definition=to_definition(assemble(result)), exporters=(exporter,), **fields)
 
 
 async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: Engine) -> None:
@@ -90,27 +90,29 @@ async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: E
 async def test_an_empty_graph_is_solved(engine: Engine) -> None:
     """`llb.Scratch()` has no bytes. Without a graph, the engine would wait for the client's frontend."""
     async with calling(await trio.open_unix_socket(engine.socket)) as caller:
-        await caller.call(f"{CONTROL}/Solve", encode(replace(solving("empty", BUSYBOX), definition=b"")))
+        await caller.call(f"{CONTROL}/Solve", encode(solving("empty", None)))
     assert not engine.json("/images/empty/json")["RootFS"].get("Layers")
 
 
 async def test_a_policy_denies_and_replaces_sources(engine: Engine) -> None:
-    deny = m.PolicyRule(action=1, selector=m.Selector(identifier="docker-image://*/busybox:*"))
-    selector = m.Selector(identifier="docker-image://*/other:*")
-    convert = m.PolicyRule(action=2, selector=selector, update=op.Source(identifier="docker-image://${1}/busybox:$2"))
-    request = solving("ruled", step(op.Source(identifier="docker-image://docker.io/library/other:latest")))
+    deny = pb.PolicyRule(action=1, selector=pb.Selector(identifier="docker-image://*/busybox:*"))
+    selector = pb.Selector(identifier="docker-image://*/other:*")
+    convert = pb.PolicyRule(
+        action=2, selector=selector, update=llb_pb2.Source(identifier="docker-image://${1}/busybox:$2")
+    )
+    other = step(op.Source(identifier="docker-image://docker.io/library/other:latest"))
     async with calling(await trio.open_unix_socket(engine.socket)) as caller:
-        await caller.call(f"{CONTROL}/Solve", encode(replace(request, policy=m.Policy(rules=(convert,)))))
+        await caller.call(f"{CONTROL}/Solve", encode(solving("ruled", other, policy=pb.Policy(rules=(convert,)))))
         with pytest.raises(Status, match="denied by policy"):
-            await caller.call(f"{CONTROL}/Solve", encode(replace(request, policy=m.Policy(rules=(convert, deny)))))
+            await caller.call(
+                f"{CONTROL}/Solve", encode(solving("ruled", other, policy=pb.Policy(rules=(convert, deny))))
+            )
 
 
 async def be_the_frontend(connection: socket.socket) -> None:
-    async def solve(result: Output) -> m.Result:
-        request = m.BridgeSolveRequest(definition=to_definition(assemble(result)), evaluate=True)
-        return (
-            decode(await caller.call(f"{SERVICE}/Solve", encode(request)), m.BridgeSolveResponse).result or m.Result()
-        )
+    async def solve(result: Output) -> pb.Result:
+        request = pb.BridgeSolveRequest(definition=to_definition(assemble(result)), evaluate=True)
+        return decode(await caller.call(f"{SERVICE}/Solve", encode(request)), pb.BridgeSolveResponse).result
 
     stolen = step(op.Source(identifier="local://context", attributes={"local.session": "other"}))
     layout = f"oci-layout://docker.io/library/a@sha256:{'0' * 64}"
@@ -123,24 +125,23 @@ async def be_the_frontend(connection: socket.socket) -> None:
             (run("true", network=op.Network.HOST), "network.host is not allowed"),
             (file(run("mknod /device c 1 3"), "/device", b"to the host"), "not a regular file"),
             (step(op.Source(identifier="git://a/b", attributes={"git.fullurl": "/"})), "transport 'file' not allowed"),
-            (step(op.File(actions=(op.FileAction(rm=op.Remove()),) * 1001), BUSYBOX), "more than 1000"),
             (Output(BUSYBOX.step, 7), "invalid output index 7"),
             (stolen, "another session"),
             (step(op.Source(identifier=layout, attributes={"oci.session": "other"})), "another session"),
         ):
             with pytest.raises(Status, match=words):
                 await solve(hostile)
-        detour = m.BridgeSolveRequest(frontend="dockerfile.v0", options={"local-sessionid:dockerfile": "other"})
-        unevaluated = m.BridgeSolveRequest(definition=to_definition(assemble(stolen)))
+        detour = pb.BridgeSolveRequest(frontend="dockerfile.v0", options={"local-sessionid:dockerfile": "other"})
+        unevaluated = pb.BridgeSolveRequest(definition=to_definition(assemble(stolen)))
         for request in (detour, unevaluated):
             with pytest.raises(Status, match="another session"):
                 await caller.call(f"{SERVICE}/Solve", encode(request))
-        ref = ((await solve(step(op.Source(identifier="local://context")))).ref or m.Ref()).id
-        listed = await caller.call(f"{SERVICE}/ReadDir", encode(m.ReadDirectoryRequest(ref=ref, path="../..")))
-        assert [entry.path for entry in decode(listed, m.ReadDirectoryResponse).entries] == ["Dockerfile"]
-        text = await caller.call(f"{SERVICE}/ReadFile", encode(m.ReadFileRequest(ref=ref, path="Dockerfile")))
-        result = await solve(run(decode(text, m.Data).data.decode()))
-        await caller.call(f"{SERVICE}/Return", encode(m.ReturnRequest(result=result)))
+        ref = (await solve(step(op.Source(identifier="local://context")))).ref.id
+        listed = await caller.call(f"{SERVICE}/ReadDir", encode(pb.ReadDirectoryRequest(ref=ref, path="../..")))
+        assert [entry.path for entry in decode(listed, pb.ReadDirectoryResponse).entries] == ["Dockerfile"]
+        text = await caller.call(f"{SERVICE}/ReadFile", encode(pb.ReadFileRequest(ref=ref, path="Dockerfile")))
+        result = await solve(run(decode(text, pb.Data).data.decode()))
+        await caller.call(f"{SERVICE}/Return", encode(pb.ReturnRequest(result=result)))
 
 
 def frontend(engine: Engine, folder: Path, script: str) -> Path:

@@ -12,12 +12,13 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from engine.api.operations.profiles import Profile
-from engine.build.wire import decode
 from engine.errors import PortError
 from engine.http2 import grpc
 from engine.http2.connection import Connection
 from engine.monitoring import otlp
+from engine.rpc.messages import decode
+from engine.rpc.proto.otlp_pb2 import ExportRequest, Span
+from engine.rpc.proto.pprof_pb2 import Profile
 from tests.support.buildx import install_buildx
 from tests.support.engine import ROOT, Engine
 from tests.support.plugins import Stub, connected, exchange, socket_beside
@@ -97,12 +98,12 @@ def test_debug_pages_show_tasks_and_memory(engine: Engine) -> None:
     assert engine.json("/debug/vars")["memstats"]["max_rss_bytes"] > 1 << 20
     for page, unit in (("profile", "nanoseconds"), ("heap", "bytes")):
         profile = decode(gzip.decompress(engine.request("GET", f"/debug/pprof/{page}?seconds=1")[1]), Profile)
-        assert (profile.texts[0], profile.texts[profile.kind.second]) == ("", unit)
+        assert (profile.texts[0], profile.texts[profile.kind.unit]) == ("", unit)
     assert engine.request("GET", "/debug/pprof/mutex")[0] == 501
 
 
-def spans() -> list[otlp.Span]:
-    sources = [source for each in RECEIVER.asked("traces") for source in decode(each, otlp.ExportRequest).resources]
+def spans() -> list[Span]:
+    sources = [source for each in RECEIVER.asked("traces") for source in decode(each, ExportRequest).resources]
     return [span for source in sources for scope in source.scopes for span in scope.spans]
 
 
@@ -113,7 +114,7 @@ def test_a_build_has_a_span_for_each_step(engine: Engine, monkeypatch: pytest.Mo
     (failed,) = engine.wait_for(lambda: [each for each in spans() if "exit 7" in each.name])
     (done,) = (each for each in spans() if "echo traced" in each.name)
     (build,) = engine.wait_for(lambda: [each for each in spans() if each.span_id == done.parent_id == failed.parent_id])
-    assert (done.status, failed.status, build.status) == (None, otlp.FAILED, otlp.FAILED)
+    assert (done.status.code, failed.status, build.status) == (0, otlp.FAILED, otlp.FAILED)
 
 
 def test_the_spans_of_buildx_are_passed_on_in_the_trace_of_its_build(engine: Engine) -> None:

@@ -13,12 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from engine.build.wire import encode
-from engine.drivers.plugins import nri_messages as m
 from engine.drivers.plugins import ttrpc
 from engine.drivers.plugins.nri_adjustments import Adjustments
 from engine.drivers.ports.nri import NriContainer
 from engine.errors import PortError
+from engine.rpc.messages import encode
+from engine.rpc.proto import nri_pb2 as pb
+from engine.rpc.proto import ttrpc_pb2
 from tests.support.engine import ROOT, running_engine
 from tests.support.nri_plugin import serve
 
@@ -72,8 +73,10 @@ def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
 
 
 def test_damaged_answers_fail_only_their_request() -> None:
-    wanted = m.Adjustment(env=(m.Variable(key="A", value="b"),), mounts=(m.Mount(destination="/x", options=("ro",)),))
-    whole = ttrpc.framed(1, 1, ttrpc.RESPONSE, ttrpc.Response(payload=encode(m.Created(adjustment=wanted))))
+    wanted = pb.Adjustment(
+        env=(pb.Variable(key="A", value="b"),), mounts=(pb.Mount(destination="/x", options=("ro",)),)
+    )
+    whole = ttrpc.framed(1, 1, ttrpc.RESPONSE, ttrpc_pb2.Response(payload=encode(pb.Created(adjustment=wanted))))
     chance, container = (
         random.Random(1),
         NriContainer(container_id="1", name="", labels={}, annotations={}, args=(), env=()),
@@ -82,4 +85,6 @@ def test_damaged_answers_fail_only_their_request() -> None:
         damaged = bytes(chance.randrange(256) if chance.random() < 0.05 else byte for byte in whole)
         with contextlib.suppress(PortError):
             for _, _, body in ttrpc.Frames().feed(damaged):
-                Adjustments(container).add(m.Plugin(), ttrpc.read(ttrpc.read(body, ttrpc.Response).payload, m.Created))
+                Adjustments(container).add(
+                    pb.Plugin(), ttrpc.read(ttrpc.read(body, ttrpc_pb2.Response).payload, pb.Created)
+                )

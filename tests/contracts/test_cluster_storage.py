@@ -21,13 +21,13 @@ from engine.aggregates.values.cluster_volume import (
     MountVolume,
     VolumeSettings,
 )
-from engine.build import wire
 from engine.drivers.linux.volume.csi import CsiStorage
-from engine.drivers.plugins import csi_messages as m
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.ports.csi import ClusterStorage
 from engine.drivers.ports.plugins import Plugin
 from engine.errors import Fault, PortError
+from engine.rpc.messages import encode
+from engine.rpc.proto import csi_pb2 as pb
 from tests.simulation.drivers.csi import PLUGIN, DiskArray, SimulatedStorage
 from tests.support.csi_plugin import PASSWORD, FolderPlugin
 
@@ -86,17 +86,20 @@ async def test_an_error_shows_no_secret_and_a_missing_mount_is_noticed() -> None
     async with plugged() as (storage, program):
         with pytest.raises(PortError, match=r"'password': b'\*\*\*'"):
             await storage.create(replace(VOLUME, secrets={"password": b"guess"}))
-        program.methods["Node/NodePublishVolume"] = m.Empty, lambda _: None
+        program.methods["Node/NodePublishVolume"] = pb.Empty, lambda _: None
         with pytest.raises(PortError, match="sees no mount"):
             await storage.mount(VOLUME, await storage.attach(VOLUME, "one"))
 
 
 async def test_any_response_of_a_plugin_fails_only_its_call() -> None:
-    random, valid = Random(1), wire.encode(m.NodeInfo("n", 3, m.Topology({"a": "b"})))
+    random, valid = (
+        Random(1),
+        encode(pb.NodeInfo(node_id="n", volumes_max=3, topology=pb.Topology(segments={"a": "b"}))),
+    )
     mutated = (bytes(random.randrange(32) if random.random() < 0.1 else each for each in valid) for _ in range(100))
     number_in_a_map = bytes.fromhex("1a040a021001")
     async with plugged() as (storage, program):
         for answer in (*mutated, number_in_a_map, valid * 10_000):
-            program.methods["Node/NodeGetInfo"] = m.Empty, lambda _, answer=answer: answer
+            program.methods["Node/NodeGetInfo"] = pb.Empty, lambda _, answer=answer: answer
             with contextlib.suppress(PortError):
                 msgspec.json.encode(await storage.describe(PLUGIN))

@@ -5,20 +5,20 @@ from __future__ import annotations
 import pytest
 import trio
 
-from engine.build import messages as m
-from engine.build.wire import ELEMENTS_MAX
 from engine.http2 import grpc
 from engine.http2.grpc import Call, Status
 from engine.reactors.build.requests import REQUEST_BYTES_MAX, read_request
+from engine.rpc.messages import ELEMENTS_MAX
+from engine.rpc.proto import buildkit_pb2 as pb
 from tests.http2.test_grpc import joined
 
 
 async def solve(call: Call) -> bytes:
-    return (await read_request(call, m.SolveRequest)).ref.encode()
+    return (await read_request(call, pb.SolveRequest)).ref.encode()
 
 
 async def status(call: Call) -> bytes:
-    return (await read_request(call, m.StatusRequest)).ref.encode()
+    return (await read_request(call, pb.StatusRequest)).ref.encode()
 
 
 async def test_other_clients_are_served_while_a_large_request_is_decoded() -> None:
@@ -27,7 +27,7 @@ async def test_other_clients_are_served_while_a_large_request_is_decoded() -> No
         done: list[bytes] = []
 
         async def large() -> None:
-            done.append(await caller.call("/solve", b"\x0a\x03ref" + b"\x4a\0" * 200_000))
+            done.append(await caller.call("/solve", b"\x0a\x03ref" + b"\x4a\x08elements" * 300_000))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(large)

@@ -7,11 +7,11 @@ from pathlib import Path
 import trio
 import trio.testing
 
-from engine.build import messages as m
 from engine.build import operations as op
-from engine.build.wire import encode
 from engine.reactors.build.bridge import SERVICE
 from engine.reactors.build.control import LINGER_S
+from engine.rpc.messages import encode
+from engine.rpc.proto import buildkit_pb2 as pb
 from tests.compat.test_build_protocol import CONTROL, calling, solving, step
 from tests.simulation.lives import IMAGE
 from tests.simulation.test_mended import World, play
@@ -30,11 +30,11 @@ def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(builds.serve_grpc, theirs, b"", CAUSE)
             async with calling(ours) as caller:
-                nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(m.SolveRequest(ref="endless")))
-                request = encode(m.BridgeSolveRequest(definition=borrowed.definition))
+                nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(pb.SolveRequest(ref="endless")))
+                request = encode(pb.BridgeSolveRequest(definition=borrowed.definition))
                 await caller.call(f"{SERVICE}/Solve", request, (("buildkit-controlapi-buildid", "endless"),))
                 begun = trio.current_time()
-                request = encode(m.SolveRequest(ref="lender", session="lent", definition=image.definition))
+                request = encode(pb.SolveRequest(ref="lender", session="lent", definition=image.definition))
                 with trio.fail_after(LINGER_S + 60):
                     await caller.call(f"{CONTROL}/Solve", request)
                 assert trio.current_time() - begun >= LINGER_S

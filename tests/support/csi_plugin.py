@@ -10,11 +10,11 @@ from pathlib import Path
 
 import trio
 
-from engine.build import wire
 from engine.drivers.linux.storage import kernel
-from engine.drivers.plugins import csi_messages as m
 from engine.http2 import grpc
 from engine.http2.connection import Connection
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import csi_pb2 as pb
 
 PASSWORD = "open-sesame"
 
@@ -29,20 +29,23 @@ class FolderPlugin:
 
     def __init__(self, store: Path, node: str, root: str = "") -> None:
         self._store, self._node, self._root = store, node, root
-        able = m.Capabilities(tuple(m.Capability(m.CapabilityType(number)) for number in (1, 2)))
+        able = pb.Capabilities(capabilities=[pb.Capability(kind=pb.CapabilityType(type=number)) for number in (1, 2)])
         self.methods = {
-            "Identity/GetPluginCapabilities": (m.Empty, lambda _: able),
-            "Controller/ControllerGetCapabilities": (m.Empty, lambda _: able),
-            "Controller/CreateVolume": (m.CreateVolume, self._create),
-            "Controller/DeleteVolume": (m.DeleteVolume, self._delete),
-            "Controller/ControllerPublishVolume": (m.ControllerPublishVolume, self._attach),
-            "Controller/ControllerUnpublishVolume": (m.ControllerUnpublishVolume, self._detach),
-            "Node/NodeGetCapabilities": (m.Empty, lambda _: able),
-            "Node/NodeGetInfo": (m.Empty, lambda _: m.NodeInfo(node, 0, m.Topology({"zone": node}))),
-            "Node/NodeStageVolume": (m.NodeStageVolume, self._stage),
-            "Node/NodePublishVolume": (m.NodePublishVolume, self._publish),
-            "Node/NodeUnpublishVolume": (m.VolumeAtPath, self._unpublish),
-            "Node/NodeUnstageVolume": (m.VolumeAtPath, lambda asked: Path(root + asked.path, "on").unlink(True)),
+            "Identity/GetPluginCapabilities": (pb.Empty, lambda _: able),
+            "Controller/ControllerGetCapabilities": (pb.Empty, lambda _: able),
+            "Controller/CreateVolume": (pb.CreateVolume, self._create),
+            "Controller/DeleteVolume": (pb.DeleteVolume, self._delete),
+            "Controller/ControllerPublishVolume": (pb.ControllerPublishVolume, self._attach),
+            "Controller/ControllerUnpublishVolume": (pb.ControllerUnpublishVolume, self._detach),
+            "Node/NodeGetCapabilities": (pb.Empty, lambda _: able),
+            "Node/NodeGetInfo": (
+                pb.Empty,
+                lambda _: pb.NodeInfo(node_id=node, topology=pb.Topology(segments={"zone": node})),
+            ),
+            "Node/NodeStageVolume": (pb.NodeStageVolume, self._stage),
+            "Node/NodePublishVolume": (pb.NodePublishVolume, self._publish),
+            "Node/NodeUnpublishVolume": (pb.VolumeAtPath, self._unpublish),
+            "Node/NodeUnstageVolume": (pb.VolumeAtPath, lambda asked: Path(root + asked.path, "on").unlink(True)),
         }
 
     async def serve(self, path: str, task_status: trio.TaskStatus = trio.TASK_STATUS_IGNORED) -> None:
@@ -59,46 +62,50 @@ class FolderPlugin:
 
     async def _answer(self, call: grpc.Call) -> bytes:
         kind, method = self.methods[call.method.removeprefix("/csi.v1.")]
-        asked = wire.decode(await call.messages.one(), kind)
+        asked = decode(await call.messages.one(), kind)
         if hasattr(asked, "secrets"):
-            expect(asked.secrets == {"password": PASSWORD.encode()}, f"wrong: {asked.secrets}", grpc.UNAUTHENTICATED)
+            expect(
+                dict(asked.secrets) == {"password": PASSWORD.encode()}, f"wrong: {asked.secrets}", grpc.UNAUTHENTICATED
+            )
         answer = method(asked) or b""
-        return answer if isinstance(answer, bytes) else wire.encode(answer)
+        return answer if isinstance(answer, bytes) else encode(answer)
 
-    def _create(self, asked: m.CreateVolume) -> m.Created:
+    def _create(self, asked: pb.CreateVolume) -> pb.Created:
         expect(not asked.parameters, "unknown parameter", grpc.INVALID)
         (self._store / asked.name).mkdir(exist_ok=True)
-        size, places = asked.capacity or m.CapacityRange(), asked.topology or m.TopologyRequirement()
-        return m.Created(m.Volume(size.required_bytes, asked.name, {}, places.requisite))
+        volume = pb.Volume(
+            capacity_bytes=asked.capacity.required_bytes, volume_id=asked.name, topology=asked.topology.requisite
+        )
+        return pb.Created(volume=volume)
 
-    def _delete(self, asked: m.DeleteVolume) -> None:
+    def _delete(self, asked: pb.DeleteVolume) -> None:
         expect(not any(self._store.glob(f"{asked.volume_id}@*")), "still attached")
         shutil.rmtree(self._store / asked.volume_id, ignore_errors=True)
 
-    def _attach(self, asked: m.ControllerPublishVolume) -> m.Published:
+    def _attach(self, asked: pb.ControllerPublishVolume) -> pb.Published:
         mark = self._store / f"{asked.volume_id}@{asked.node_id}"
         expect(set(self._store.glob(f"{asked.volume_id}@*")) <= {mark}, "attached to another node")
         mark.touch()
-        return m.Published({"mark": mark.name})
+        return pb.Published(publish_context={"mark": mark.name})
 
-    def _detach(self, asked: m.ControllerUnpublishVolume) -> None:
+    def _detach(self, asked: pb.ControllerUnpublishVolume) -> None:
         (self._store / f"{asked.volume_id}@{asked.node_id}").unlink(missing_ok=True)
 
-    def _stage(self, asked: m.NodeStageVolume) -> None:
-        expect(asked.publish_context == {"mark": f"{asked.volume_id}@{self._node}"}, "not attached")
+    def _stage(self, asked: pb.NodeStageVolume) -> None:
+        expect(dict(asked.publish_context) == {"mark": f"{asked.volume_id}@{self._node}"}, "not attached")
         Path(self._root + asked.staging_path, "on").touch()
 
-    def _publish(self, asked: m.NodePublishVolume) -> None:
+    def _publish(self, asked: pb.NodePublishVolume) -> None:
         expect(Path(self._root + asked.staging_path, "on").exists(), "not staged")
         source, target = self._store / asked.volume_id, Path(self._root + asked.target_path)
         if not target.exists():
-            if asked.capability.block is None:
+            if not asked.capability.HasField("block"):
                 target.mkdir()
             else:
                 os.mknod(source := target, stat.S_IFBLK | 0o600, os.makedev(7, 0))
             kernel.mount(str(source), str(target), "", kernel.MS_BIND)
 
-    def _unpublish(self, asked: m.VolumeAtPath) -> None:
+    def _unpublish(self, asked: pb.VolumeAtPath) -> None:
         target = Path(self._root + asked.path)
         expect(target.exists(), "not published", grpc.NOT_FOUND)
         kernel.umount(str(target), 0)

@@ -10,51 +10,15 @@ import tracemalloc
 from collections import Counter
 from collections.abc import Mapping
 from types import FrameType
-from typing import ClassVar
 
 import trio
 
-from engine.build.wire import Message, encode
+from engine.rpc.messages import encode
+from engine.rpc.proto import pprof_pb2 as pb
 
 INTERVAL_S = 0.01
 Place = tuple[str, str, int]
 """Function, file and line."""
-
-
-class _Pair(Message, frozen=True, kw_only=True):
-    """A `ValueType` (type and unit), or a `Line` (function and line)."""
-
-    FIELDS: ClassVar[str] = "first=1:u second=2:u"
-    first: int = 0
-    second: int = 0
-
-
-class _Sample(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "locations=1:*u value=2:?u"
-    locations: tuple[int, ...] = ()
-    value: int = 0
-
-
-class _Location(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "id=1:u line=4:_Pair"
-    id: int = 0
-    line: _Pair | None = None
-
-
-class _Function(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "id=1:u name=2:u file=4:u"
-    id: int = 0
-    name: int = 0
-    file: int = 0
-
-
-class Profile(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "kind=1:_Pair samples=2:*_Sample locations=4:*_Location functions=5:*_Function texts=6:*s"
-    kind: _Pair | None = None
-    samples: tuple[_Sample, ...] = ()
-    locations: tuple[_Location, ...] = ()
-    functions: tuple[_Function, ...] = ()
-    texts: tuple[str, ...] = ()
 
 
 async def processor(seconds: int) -> bytes:
@@ -99,11 +63,11 @@ def _encoded(stacks: Mapping[tuple[Place, ...], int], kind: str, unit: str) -> b
     ids = {place: number for number, place in enumerate({place for stack in stacks for place in stack}, 1)}
     texts = ("", kind, unit, *{text for place in ids for text in place[:2]})
     at = {text: number for number, text in enumerate(texts)}
-    profile = Profile(
-        kind=_Pair(first=at[kind], second=at[unit]),
-        samples=tuple(_Sample(locations=tuple(ids[one] for one in stack), value=n) for stack, n in stacks.items()),
-        locations=tuple(_Location(id=n, line=_Pair(first=n, second=line)) for (_, _, line), n in ids.items()),
-        functions=tuple(_Function(id=n, name=at[name], file=at[file]) for (name, file, _), n in ids.items()),
+    profile = pb.Profile(
+        kind=pb.ValueType(type=at[kind], unit=at[unit]),
+        samples=[pb.Sample(locations=[ids[place] for place in stack], value=n) for stack, n in stacks.items()],
+        locations=[pb.Location(id=n, line=pb.Line(function_id=n, line=line)) for (_, _, line), n in ids.items()],
+        functions=[pb.Function(id=n, name=at[name], file=at[file]) for (name, file, _), n in ids.items()],
         texts=texts,
     )
     return gzip.compress(encode(profile))

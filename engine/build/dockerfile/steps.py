@@ -162,6 +162,8 @@ class _Assembly:
             made = vertex(operation, [Input(digest=digest, index=index) for digest, index in inputs], step.platform)
         except UnicodeEncodeError:
             raise Fault("string field contains invalid UTF-8", step.ranges) from None
+        except ValueError as error:
+            raise Fault(f"invalid value in the instruction: {error}", step.ranges) from None
         self._size += len(made.encoded)
         if self._size > GRAPH_BYTES_MAX:
             raise Fault(f"the build graph is larger than {GRAPH_BYTES_MAX} bytes", step.ranges)

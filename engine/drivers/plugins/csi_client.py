@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 
 import trio
+from google.protobuf.message import Message
 
-from engine.build import wire
 from engine.drivers.plugins.sockets import pinned
 from engine.errors import Fault, PortError
 from engine.http2 import grpc
 from engine.http2.connection import Connection, Gone
+from engine.rpc.messages import M, decode, encode
 
 CALL_S = 120
 ANSWER_BYTES_MAX = 64 << 10
@@ -24,13 +25,13 @@ _FAULTS = {
 }
 
 
-async def call(address: str, method: str, request: wire.Message, answer: type[wire.M]) -> wire.M:
+async def call(address: str, method: str, request: Message, answer: type[M]) -> M:
     """address: `unix://PATH`. method: such as `Node/NodeGetInfo`. Raises PortError, without the request's secrets."""
     try:
         with trio.fail_after(CALL_S), pinned(address.removeprefix("unix://")) as path:
-            outcome = await _exchange(path, method, wire.encode(request))
+            outcome = await _exchange(path, method, encode(request))
         if isinstance(outcome, bytes):
-            return wire.decode(outcome, answer)
+            return decode(outcome, answer)
     except trio.TooSlowError:
         outcome = grpc.Status(grpc.DEADLINE, "context deadline exceeded")
     except OSError as error:

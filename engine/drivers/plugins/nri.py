@@ -15,22 +15,26 @@ import subprocess
 from pathlib import Path
 
 import trio
-from msgspec.structs import replace
+from google.protobuf.message import Message
 
 from engine.aggregates.values import regexp
-from engine.build.wire import M, Message
 from engine.bulkhead import Bulkhead
 from engine.config.daemon import NriConfig
-from engine.drivers.plugins import nri_messages as m
 from engine.drivers.plugins.nri_adjustments import Adjustments, described
-from engine.drivers.plugins.ttrpc import ANSWER_S, Connection, Request, read
+from engine.drivers.plugins.ttrpc import ANSWER_S, Connection, read
 from engine.drivers.ports.nri import Adjustment, Listing, NriContainer
 from engine.errors import PortError
 from engine.printable import printable
+from engine.rpc.messages import M
+from engine.rpc.proto import nri_pb2 as pb
+from engine.rpc.proto.ttrpc_pb2 import Request
 from engine.sockets.accepting import accept_forever
 
 logger = logging.getLogger("ishmael.nri")
 REGISTRATION_S = 30
+SERVICE = "nri.pkg.api.v1alpha1.Plugin"
+CREATES, VALIDATES = 1 << 3, 1 << 13
+"""Bits in `Configured.events`."""
 _NAME = regexp.compile(r"[0-9]{2}-[A-Za-z0-9_.+-]{1,200}")
 
 
@@ -46,7 +50,7 @@ class _Plugin:
     def handle(self, request: Request) -> str:
         if request.method != "RegisterPlugin":
             return "not implemented"
-        said = read(request.payload, m.Plugin)
+        said = read(request.payload, pb.Plugin)
         if not _NAME.fullmatch(name := self.name or f"{said.index}-{said.name}"):
             return "invalid plugin index or name"
         self.name = name
@@ -54,22 +58,28 @@ class _Plugin:
         return ""
 
     async def call(self, method: str, request: Message, kind: type[M]) -> M:
-        return await self.connection.call(m.SERVICE, method, request, kind)
+        return await self.connection.call(SERVICE, method, request, kind)
 
-    async def validate(self, request: m.Validate) -> None:
-        verdict = await self.call("ValidateContainerAdjustment", request, m.Validated)
+    async def validate(self, request: pb.Validate) -> None:
+        verdict = await self.call("ValidateContainerAdjustment", request, pb.Validated)
         if verdict.rejects:
             raise PortError("validate", f"rejected: {verdict.reason}")
 
     async def introduce(self, version: str, listing: Listing) -> None:
-        times = m.Configure(registration_ms=REGISTRATION_S * 1000, request_ms=ANSWER_S * 1000)
-        configure = replace(times, config=self._config, runtime="docker", version=version)
-        events = (await self.call("Configure", configure, m.Configured)).events
+        configure = pb.Configure(
+            config=self._config,
+            runtime="docker",
+            version=version,
+            registration_ms=REGISTRATION_S * 1000,
+            request_ms=ANSWER_S * 1000,
+        )
+        events = (await self.call("Configure", configure, pb.Configured)).events
         for pod, container in map(described, listing()):  # one by one, because messages have a limit
-            await self.call("Synchronize", m.Synchronize(pods=(pod,), containers=(container,), more=True), Message)
-        if (await self.call("Synchronize", m.Synchronize(), m.Synchronized)).updates:
+            request = pb.Synchronize(pods=(pod,), containers=(container,), more=True)
+            await self.call("Synchronize", request, pb.Synchronized)
+        if (await self.call("Synchronize", pb.Synchronize(), pb.Synchronized)).updates:
             raise PortError("synchronize", "container updates during sync are not implemented")
-        self.events = events or m.CREATES | m.VALIDATES
+        self.events = events or CREATES | VALIDATES
         self.settled.set()
 
 
@@ -108,11 +118,11 @@ class HostNriPlugins:
         try:
             for plugin in plugins:
                 await plugin.settled.wait()
-                if plugin.events & m.CREATES:
-                    answer = await plugin.call("CreateContainer", adjustments.request(), m.Created)
-                    adjustments.add(m.Plugin(index=plugin.name[:2], name=plugin.name[3:]), answer)
+                if plugin.events & CREATES:
+                    answer = await plugin.call("CreateContainer", adjustments.request(), pb.Created)
+                    adjustments.add(pb.Plugin(index=plugin.name[:2], name=plugin.name[3:]), answer)
             for plugin in plugins:
-                if plugin.events & m.VALIDATES:
+                if plugin.events & VALIDATES:
                     await plugin.validate(adjustments.validation())
         except PortError as error:
             raise PortError("create", f"NRI plugin {plugin.name}: {printable(error.message[:1000])}") from error
@@ -151,7 +161,7 @@ class HostNriPlugins:
         try:
             reason = await self._converse(plugin, listing)
             plugin.settled.set()
-            if plugin.events & m.VALIDATES:
+            if plugin.events & VALIDATES:
                 logger.error("no container is created until the NRI plugin %s is back: %s", plugin.name, reason)
                 await plugin.replaced.wait()
             else:

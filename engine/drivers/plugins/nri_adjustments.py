@@ -5,29 +5,33 @@ Source: containerd/nri pkg/adaptation/result.go; moby daemon/internal/nri for wh
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from engine.aggregates.values.config import Mount
-from engine.build.wire import encode
-from engine.drivers.plugins import nri_messages as m
 from engine.drivers.plugins.ttrpc import read
 from engine.drivers.ports.nri import Adjustment, NriContainer
 from engine.errors import PortError
+from engine.rpc.messages import encode
+from engine.rpc.proto import nri_pb2 as pb
+
+STATES = {"created": 1, "paused": 2, "restarting": 2, "running": 3}
+STOPPED = 4
+MOUNTS, ENV = 2, 6
+"""Values of `OwnedField.field`."""
 
 
-def described(container: NriContainer) -> tuple[m.Pod, m.Container]:
+def described(container: NriContainer) -> tuple[pb.Pod, pb.Container]:
     """As with dockerd, each container is in a pod of its own."""
-    pod = m.Pod(id=container.container_id, name=container.name and f"/{container.name}")
-    return pod, m.Container(
+    pod = pb.Pod(id=container.container_id, name=container.name and f"/{container.name}")
+    return pod, pb.Container(
         id=pod.id,
         pod=pod.id,
         name=pod.name,
-        state=m.STATES.get(container.status, m.STOPPED),
+        state=STATES.get(container.status, STOPPED),
         labels=container.labels,
         annotations=container.annotations,
         args=container.args,
         env=container.env,
         pid=container.pid,
+        linux=b"",
     )
 
 
@@ -37,39 +41,41 @@ class Adjustments:
     def __init__(self, container: NriContainer) -> None:
         self._pod, self._original = described(container)
         self._env = {entry.partition("=")[0]: entry for entry in container.env}
-        self._variables: list[m.Variable] = []
-        self._mounts: dict[str, m.Mount] = {}
-        self._owners: dict[int, dict[str, str]] = {m.ENV: {}, m.MOUNTS: {}}
-        self._plugins: list[m.Plugin] = []
+        self._variables: list[pb.Variable] = []
+        self._mounts: dict[str, pb.Mount] = {}
+        self._owners: dict[int, dict[str, str]] = {ENV: {}, MOUNTS: {}}
+        self._plugins: list[pb.Plugin] = []
 
-    def request(self) -> m.Create:
+    def request(self) -> pb.Create:
         """The next plugin sees the changes of the earlier ones."""
-        container = replace(self._original, env=tuple(self._env.values()), mounts=tuple(self._mounts.values()))
-        return m.Create(pod=self._pod, container=container)
+        request = pb.Create(pod=self._pod, container=self._original)
+        request.container.env[:] = self._env.values()
+        request.container.mounts.extend(self._mounts.values())
+        return request
 
-    def add(self, plugin: m.Plugin, answer: m.Created) -> None:
+    def add(self, plugin: pb.Plugin, answer: pb.Created) -> None:
         """Raises PortError."""
         wanted = _supported(answer)
         self._plugins.append(plugin)
         self._variables += wanted.env
         for variable in wanted.env:
-            if self._claim(m.ENV, variable.key, plugin):
+            if self._claim(ENV, variable.key, plugin):
                 self._env[variable.key] = f"{variable.key}={variable.value}"
             else:
                 self._env.pop(variable.key[1:], None)
         for mount in wanted.mounts:
-            if self._claim(m.MOUNTS, mount.destination, plugin):
+            if self._claim(MOUNTS, mount.destination, plugin):
                 self._mounts[mount.destination] = mount
             elif self._mounts.pop(mount.destination[1:], None) is None:
                 raise PortError("adjust", "only the mounts of other plugins can be removed")
 
-    def validation(self) -> m.Validate:
-        fields = (m.OwnedField(field=field, keys=m.KeyOwners(plugins=keys)) for field, keys in self._owners.items())
-        return m.Validate(
+    def validation(self) -> pb.Validate:
+        fields = (pb.OwnedField(field=field, keys=pb.KeyOwners(plugins=keys)) for field, keys in self._owners.items())
+        return pb.Validate(
             pod=self._pod,
             container=self._original,
-            adjustment=m.Adjustment(env=tuple(self._variables), mounts=tuple(self._mounts.values())),
-            owners=m.Owners(containers={self._pod.id: m.FieldOwners(fields=tuple(fields))}),
+            adjustment=pb.Adjustment(env=tuple(self._variables), mounts=tuple(self._mounts.values())),
+            owners=pb.Owners(containers={self._pod.id: pb.FieldOwners(fields=tuple(fields))}),
             plugins=tuple(self._plugins),
         )
 
@@ -80,7 +86,7 @@ class Adjustments:
         )
         return Adjustment(env=tuple(self._env.values()), mounts=tuple(mounts))
 
-    def _claim(self, field: int, key: str, plugin: m.Plugin) -> bool:
+    def _claim(self, field: int, key: str, plugin: pb.Plugin) -> bool:
         """Return whether the key is set, not removed."""
         owners, name = self._owners[field], f"{plugin.index}-{plugin.name}"
         if key.startswith("-"):
@@ -91,10 +97,10 @@ class Adjustments:
         return True
 
 
-def _supported(answer: m.Created) -> m.Adjustment:
-    wanted = answer.adjustment or m.Adjustment()
-    linux = read(wanted.linux, m.Linux)
-    resources = linux.resources or m.Resources()
+def _supported(answer: pb.Created) -> pb.Adjustment:
+    wanted = answer.adjustment
+    linux = read(wanted.linux, pb.Linux)
+    resources = linux.resources
     others = {
         "annotations": wanted.annotations,
         "hooks": wanted.hooks,

@@ -9,12 +9,13 @@ from __future__ import annotations
 import itertools
 import struct
 from collections.abc import Callable, Iterator
-from typing import ClassVar
 
 import trio
+from google.protobuf.message import Message
 
-from engine.build.wire import Budget, M, Message, decode, encode
 from engine.errors import PortError
+from engine.rpc.messages import M, decode, encode
+from engine.rpc.proto.ttrpc_pb2 import Request, Response, Status
 
 OUTGOING, INCOMING = 1, 2
 """The channels of the engine's calls and of the plugin's."""
@@ -27,29 +28,10 @@ _UNKNOWN = 2
 _BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, trio.TooSlowError)
 
 
-class Request(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "service=1:s method=2:s payload=3:b"
-    service: str = ""
-    method: str = ""
-    payload: bytes = b""
-
-
-class Status(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "code=1:i message=2:s"
-    code: int = 0
-    message: str = ""
-
-
-class Response(Message, frozen=True, kw_only=True):
-    FIELDS: ClassVar[str] = "status=1:Status payload=2:b"
-    status: Status | None = None
-    payload: bytes = b""
-
-
 def read(body: bytes, kind: type[M]) -> M:
     """Raises PortError."""
     try:
-        return decode(body, kind, Budget(ELEMENTS_MAX))
+        return decode(body, kind, ELEMENTS_MAX)
     except ValueError as error:
         raise PortError("ttrpc", f"invalid message: {error}") from error
 
@@ -132,7 +114,7 @@ class Connection:
             raise PortError(method, f"no answer to {method}") from error
         finally:
             self._waiting.pop(number, None)
-        if response.status and response.status.code:
+        if response.status.code:
             raise PortError(method, response.status.message)
         return read(response.payload, kind)
 

@@ -16,7 +16,7 @@ from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values.ids import ImageID
 from engine.build.dockerfile.interface import DOCKERFILE, BuiltImage, InstructionError, Outcome, Request
 from engine.build.graph import Graph
-from engine.build.messages import Exporter
+from engine.build.outputs import Exporter
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
 from engine.planning.build_requests import ArchiveBuild

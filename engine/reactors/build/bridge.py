@@ -10,11 +10,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import trio
-from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
-from engine.build import messages as m
 from engine.build.dockerfile.frontend import is_own
 from engine.build.dockerfile.interface import (
     DOCKERFILE,
@@ -27,11 +25,10 @@ from engine.build.dockerfile.interface import (
     Unresolved,
 )
 from engine.build.frontend_results import refs_of, result_of
-from engine.build.graph import Graph, to_definition
-from engine.build.operations import Exec, Platform, Source
-from engine.build.outputs import attestations_of, invalid
+from engine.build.graph import Graph, Range, to_definition
+from engine.build.operations import Exec, Platform, Source, Stat
+from engine.build.outputs import Exporter, attestations_of, invalid
 from engine.build.programs import SPDX, scan
-from engine.build.wire import encode
 from engine.bulkhead import Bulkhead
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
@@ -47,6 +44,9 @@ from engine.reactors.build.sessions import bare_id, check_named, is_named
 from engine.reactors.build.solver import Failed
 from engine.reactors.build.sources import IMAGE, LAYOUT, layout_of
 from engine.reactors.build.statuses import status_of_failure
+from engine.rpc.messages import encode, sorted_dict, timestamp, to_message, to_value
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
 
 _bugs = Bulkhead("a call of a BuildKit client")
 GATEWAY = "gateway.v0"
@@ -93,17 +93,17 @@ class Bridge:
         self._inputs = inputs
         self._graphs: dict[str, Graph] = {}
         """By reference. A graph is solved when its files are needed."""
-        self._returned: Once[m.ReturnRequest] = Once()
+        self._returned: Once[pb.ReturnRequest] = Once()
         self._is_open = trio.Event()
         self._is_closed = False
         self._calls: dict[trio.CancelScope, trio.Event] = {}
         self._reading = trio.CapacityLimiter(4)
 
-    async def result_of(self, request: m.SolveRequest) -> m.Result:
+    async def result_of(self, request: pb.SolveRequest) -> pb.Result:
         """Return what to export: the client's graph, a frontend's result, or the one that the client returns."""
         self._is_open.set()
-        if request.definition is not None:
-            return m.Result(ref=self._refer(await self._graph(request.definition)))
+        if request.HasField("definition"):
+            return pb.Result(ref=self._refer(await self._graph(request.definition)))
         if request.frontend:
             return await self._frontend(request.frontend, request.frontend_attributes, request.frontend_inputs)
         return _returned(await self._returned.get())
@@ -120,12 +120,12 @@ class Bridge:
 
     async def scanned(
         self, image: BuiltImage, options: Mapping[str, str], parameters: Mapping[str, str]
-    ) -> m.Attestation:
+    ) -> pb.Attestation:
         """Return the SBOM of an image, which is not solved yet."""
         request = Request(options=options, session=self._build.session, platform=self._builds.host)
         scanning = scan(request, parameters, image.id, image.graph, image.scanned)
         ref = self._refer(await self._builds.frontend.answer(self._build, scanning))
-        return m.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
+        return pb.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
 
     async def answer(self, call: Call) -> bytes | None:
         """Serve a call of one of METHODS. Raises Status, Rejected, PortError or Failed."""
@@ -150,7 +150,8 @@ class Bridge:
 
     # -- frontends -----------------------------------------------------------------------------------------------------
 
-    async def _frontend(self, frontend: str, options: Mapping[str, str], inputs: Mapping[str, bytes]) -> m.Result:
+    async def _frontend(self, frontend: str, options: Mapping[str, str], inputs: Mapping[str, bytes]) -> pb.Result:
+        options, inputs = sorted_dict(options), sorted_dict(inputs)
         build, source = self._build, options.get("source", "")
         if frontend not in (DOCKERFILE, GATEWAY):
             raise invalid(f"invalid frontend: {frontend}")
@@ -162,21 +163,20 @@ class Bridge:
             build.frontend, build.options = frontend, options
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
-        await self._import([m.Exporter(type="registry", attributes={"ref": name}) for name in names])
+        await self._import([Exporter(type="registry", attributes={"ref": name}) for name in names])
         if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
             return await self._external(request, inputs)
         outcome = await self._builds.frontend.run(build, request)
         if isinstance(outcome, ExternalFrontend):
             return await self._frontend(GATEWAY, outcome.options, inputs)
         sbom = attestations_of(options).get("sbom")
-        attestations = {
-            image.id: m.Attestations(attestations=(await self.scanned(image, options, sbom),))
-            for image in outcome.images
-            if sbom is not None
-        }
-        return replace(result_of(outcome, self._refer), attestations=attestations)
+        result = result_of(outcome, self._refer)
+        if sbom is not None:
+            for image in outcome.images:
+                result.attestations[image.id].attestations.append(await self.scanned(image, options, sbom))
+        return result
 
-    async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> m.Result:
+    async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> pb.Result:
         if self._build.running_frontends >= FRONTENDS_MAX:
             raise invalid(f"more than {FRONTENDS_MAX} frontends run at once")
         inner = Bridge(self._builds, self._build, inputs, is_image=True)
@@ -194,7 +194,7 @@ class Bridge:
         self._graphs |= inner._graphs
         return result
 
-    async def _import(self, places: Sequence[m.Exporter]) -> None:
+    async def _import(self, places: Sequence[Exporter]) -> None:
         """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
         if not self._is_image:
             await CacheTransfers(self._builds, self._build).load(places)
@@ -215,15 +215,15 @@ class Bridge:
             elif not is_named(self._build, session_id):
                 self._build.named_sessions.add(bare_id(session_id))
 
-    def _refer(self, graph: Graph) -> m.Ref:
+    def _refer(self, graph: Graph) -> pb.Ref:
         """Return a reference with which the caller can name the result of a graph."""
         if graph.result is None:
-            return m.Ref()
+            return pb.Ref()
         processes = (one.operation.process for one in graph.vertices.values() if isinstance(one.operation, Exec))
         allowed = ("", self._build.options.get("cgroup-parent", ""))
         if self._is_image and any(one and one.cgroup_parent not in allowed for one in processes):
             raise Rejected(Reason.FORBIDDEN, "only the client may choose a cgroup parent")
-        ref = m.Ref(id=self._builds.new_id(), definition=to_definition(graph))
+        ref = pb.Ref(id=self._builds.new_id(), definition=to_definition(graph))
         self._build.graph_bytes += len(ref.definition) + _VERTEX_BYTES * len(graph.vertices)
         if self._build.graph_bytes > GRAPH_BYTES_MAX:
             raise invalid(f"the graphs of the build are larger than {GRAPH_BYTES_MAX} bytes")
@@ -239,46 +239,46 @@ class Bridge:
         return pong(self._builds)
 
     async def _solve(self, call: Call) -> bytes:
-        request = await read_request(call, m.BridgeSolveRequest)
+        request = await read_request(call, pb.BridgeSolveRequest)
         if any(request.policies):
             raise Rejected(Reason.NOT_IMPLEMENTED, "source policies for a part of a build are not supported")
-        await self._import(request.cache_imports)
+        await self._import([to_value(place, Exporter) for place in request.cache_imports])
         if request.frontend:
             result = await self._frontend(request.frontend, request.options, request.frontend_inputs)
         else:
-            result = m.Result(ref=self._refer(await self._graph(request.definition)))
+            result = pb.Result(ref=self._refer(await self._graph(request.definition)))
         if request.evaluate:
             await together(self._tree, refs_of(result).values())
-        return encode(m.BridgeSolveResponse(result=result))
+        return encode(pb.BridgeSolveResponse(result=result))
 
     async def _return(self, call: Call) -> bytes:
-        self._returned.settle(await read_request(call, m.ReturnRequest))
+        self._returned.settle(await read_request(call, pb.ReturnRequest))
         return b""
 
     async def _list_inputs(self, call: Call) -> bytes:
-        return encode(m.Inputs(definitions=self._inputs))
+        return encode(pb.Inputs(definitions=self._inputs))
 
     async def _resolve_config(self, call: Call) -> bytes:
-        asked = await read_request(call, m.ResolveConfigRequest)
+        asked = await read_request(call, pb.ResolveConfigRequest)
         layout = (asked.session, asked.store) if asked.store else None
-        found = await self._image(asked.ref, asked.platform, asked.mode, asked.name, layout)
-        return encode(m.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
+        found = await self._image(asked.ref, _platform(asked), asked.mode, asked.name, layout)
+        return encode(pb.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
 
     async def _resolve_source(self, call: Call) -> bytes:
-        asked = await read_request(call, m.SourceMetaRequest)
-        source = asked.source or Source()
+        asked = await read_request(call, pb.SourceMetaRequest)
+        source = to_value(asked.source, Source)
         kind, _, name = source.identifier.partition("://")
-        response = m.SourceMetaResponse(source=source)
+        response = pb.SourceMetaResponse(source=asked.source)
         if kind in (IMAGE, LAYOUT):
-            found = await self._image(name, asked.platform, asked.mode, asked.name, layout_of(source))
-            source = replace(source, identifier=f"{kind}://{found.reference}")
-            response = m.SourceMetaResponse(source=source, image=m.ImageMeta(digest=found.digest, config=found.config))
+            found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
+            response.source.identifier = f"{kind}://{found.reference}"
+            response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
         elif kind == "git":
             pin = await self._builds.frontend.pin(self._build, source, asked.name)
-            response = replace(response, git=m.GitMeta(checksum=pin.digest.partition(":")[2], commit=pin.commit))
+            response.git.CopyFrom(pb.GitMeta(checksum=pin.digest.partition(":")[2], commit=pin.commit))
         elif kind in ("http", "https"):
             pin = await self._builds.frontend.pin(self._build, source, asked.name)
-            response = replace(response, http=m.HttpMeta(checksum=pin.digest, modified=m.time_of(pin.changed_at)))
+            response.http.CopyFrom(pb.HttpMeta(checksum=pin.digest, modified=timestamp(pin.changed_at)))
         return encode(response)
 
     async def _image(
@@ -299,8 +299,8 @@ class Bridge:
         return found
 
     async def _read_file(self, call: Call) -> None:
-        request = await read_request(call, m.ReadFileRequest)
-        tree, part = await self._tree(request.ref), request.range or m.FileRange()
+        request = await read_request(call, pb.ReadFileRequest)
+        tree, part = await self._tree(request.ref), request.range
         if part.offset < 0 or part.length < 0:
             raise invalid(f"invalid range of {request.path}")
         length = min(part.length or grpc.MESSAGE_BYTES_MAX, grpc.MESSAGE_BYTES_MAX)
@@ -310,31 +310,31 @@ class Bridge:
                 raise Status(grpc.UNKNOWN, f"open {request.path}: no such file or directory")
             if len(found[request.path]) == grpc.MESSAGE_BYTES_MAX:
                 raise Status(grpc.EXHAUSTED, f"{request.path} is too large for one message")
-            await call.send(encode(m.Data(data=found[request.path])))
+            await call.send(encode(pb.Data(data=found[request.path])))
 
     async def _read_directory(self, call: Call) -> None:
-        request = await read_request(call, m.ReadDirectoryRequest)
+        request = await read_request(call, pb.ReadDirectoryRequest)
         tree = await self._tree(request.ref)
         async with self._reading:
             entries = await self._builds.trees.entries(tree, request.path, inside=True, pattern=request.pattern)
-            await call.send(await trio.to_thread.run_sync(encode, m.ReadDirectoryResponse(entries=entries)))
+            await call.send(await trio.to_thread.run_sync(_encode_directory, entries))
 
     async def _stat(self, call: Call) -> bytes:
-        request = await read_request(call, m.StatRequest)
+        request = await read_request(call, pb.StatRequest)
         (found,) = await self._builds.trees.entries(await self._tree(request.ref), request.path, inside=False)
-        return encode(m.StatResponse(stat=found))
+        return encode(pb.StatResponse(stat=to_message(found, llb_pb2.Stat)))
 
     async def _evaluate(self, call: Call) -> bytes:
-        await self._tree((await read_request(call, m.EvaluateRequest)).ref)
+        await self._tree((await read_request(call, pb.EvaluateRequest)).ref)
         return b""
 
     async def _warn(self, call: Call) -> bytes:
-        said = await read_request(call, m.WarnRequest)
+        said = await read_request(call, pb.WarnRequest)
         warning = LintWarning(
             short=said.short.decode(errors="replace"),
             detail="\n".join(line.decode(errors="replace") for line in said.detail),
             url=said.url,
-            ranges=said.ranges,
+            ranges=tuple(to_value(span, Range) for span in said.ranges),
         )
         self._build.progress.show(Warned(vertex=Digest(said.digest), warning=warning, level=said.level))
         return b""
@@ -355,16 +355,16 @@ METHODS: Mapping[str, Callable[[Bridge, Call], Awaitable[bytes | None]]] = {
     f"{SERVICE}/Warn": Bridge._warn,
 }
 _CAPABILITIES = encode(
-    m.Pong(
-        frontend=tuple(m.Capability(id=name) for name in FRONTEND_CAPABILITIES),
-        graph=tuple(m.Capability(id=name) for name in GRAPH_CAPABILITIES),
+    pb.Pong(
+        frontend=tuple(pb.Capability(id=name, enabled=True) for name in FRONTEND_CAPABILITIES),
+        graph=tuple(pb.Capability(id=name, enabled=True) for name in GRAPH_CAPABILITIES),
     )
 )
 
 
 def pong(builds: Builds) -> bytes:
     """Return the capabilities and the worker. Two protobuf messages after each other are read as one."""
-    return _CAPABILITIES + encode(m.Pong(workers=(builds.worker(),)))
+    return _CAPABILITIES + encode(pb.Pong(workers=(builds.worker(),)))
 
 
 def status_of(error: Exception) -> Status:
@@ -377,8 +377,16 @@ def status_of(error: Exception) -> Status:
     return Status(grpc.INTERNAL, f"internal error: {error!r}")
 
 
-def _returned(said: m.ReturnRequest) -> m.Result:
+def _returned(said: pb.ReturnRequest) -> pb.Result:
     """Raises the Status that the caller has returned instead of a result."""
-    if said.error is not None and (said.error.code or said.error.message):
+    if said.error.code or said.error.message:
         raise Status(said.error.code or grpc.UNKNOWN, said.error.message, encode(said.error))
-    return said.result or m.Result()
+    return said.result
+
+
+def _platform(request: pb.ResolveConfigRequest | pb.SourceMetaRequest) -> Platform | None:
+    return to_value(request.platform, Platform) if request.HasField("platform") else None
+
+
+def _encode_directory(entries: Sequence[Stat]) -> bytes:
+    return encode(pb.ReadDirectoryResponse(entries=[to_message(entry, llb_pb2.Stat) for entry in entries]))

@@ -19,8 +19,7 @@ from engine.aggregates.values.manifest import ATTESTATION, Manifest, descriptor,
 from engine.aggregates.values.reference import parse
 from engine.build.cache_format import CONFIG_TYPE, CacheConfig, RootFilesystem, parse_cache
 from engine.build.manifests import layer_entry, rendered
-from engine.build.messages import Exporter
-from engine.build.outputs import CacheOutput
+from engine.build.outputs import CacheOutput, Exporter
 from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
 from engine.reactors.build.actions_store import ActionsStore

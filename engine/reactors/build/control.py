@@ -17,9 +17,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Rejected
 from engine.aggregates.values.traceparent import EXPORT_SPANS, traceparent
-from engine.build import messages as m
 from engine.build.dockerfile.interface import DOCKERFILE
-from engine.build.wire import decode, encode
+from engine.build.source_policy import PolicyRule
 from engine.errors import PortError
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone, Serve
@@ -35,6 +34,8 @@ from engine.reactors.build.service import VERSION, Builds
 from engine.reactors.build.statuses import status_response
 from engine.reactors.build.steps import entitlements_of
 from engine.reactors.build.stores import CONTENT
+from engine.rpc.messages import decode, encode, sorted_dict, timestamp, to_value, valid_text
+from engine.rpc.proto import buildkit_pb2 as pb
 
 STATUS_PAUSE_S = 0.1
 """Clients draw no more often."""
@@ -106,7 +107,7 @@ class Control:
         await self._until_begun(ref)
         if ref not in self._bridges:
             # Clients show the first error that they get, so it is that of `Solve`.
-            failure = self._builds.history.details[ref].failure or m.Failure(
+            failure = self._builds.history.details[ref].failure or pb.Failure(
                 code=grpc.NOT_FOUND, message=f"no such job {ref}"
             )
             raise Status(failure.code, failure.message)
@@ -115,10 +116,10 @@ class Control:
     # -- Control -------------------------------------------------------------------------------------------------------
 
     async def _workers(self, call: Call) -> bytes:
-        return encode(m.Workers(record=(self._builds.worker(),)))
+        return encode(pb.Workers(record=(self._builds.worker(),)))
 
     async def _info(self, call: Call) -> bytes:
-        return encode(m.Info(version=VERSION))
+        return encode(pb.Info(version=VERSION))
 
     async def _session(self, call: Call) -> None:
         """Serve a session inside this connection (bake, buildctl)."""
@@ -135,7 +136,7 @@ class Control:
         """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
         because the client closes the session when it has the answer. A failed build answers at once, any other after
         LINGER_S at the latest."""
-        request = await read_request(call, m.SolveRequest)
+        request = await read_request(call, pb.SolveRequest)
         if trace := traceparent(call.metadata.get("traceparent", "")):
             cause = replace(cause, correlation=trace["trace"])
         if not request.ref or request.ref in self._progress:
@@ -147,7 +148,9 @@ class Control:
             response = await self._run(job, request, progress, cause)
             details = Details(progress=progress, response=response, provenances=job.provenances)
         except (Rejected, PortError) as error:
-            details = Details(progress=progress, failure=m.Failure(code=status_of(error).code, message=error.message))
+            details = Details(
+                progress=progress, failure=pb.Failure(code=status_of(error).code, message=valid_text(error.message))
+            )
             raise
         finally:
             self._progress.pop(request.ref).end()
@@ -157,32 +160,35 @@ class Control:
         with trio.move_on_after(LINGER_S):
             while any(bridge.reads_from(request.session) for bridge in self._bridges.values()):
                 await self._changed.wait()
-        return encode(m.SolveResponse(exporter_response=response))
+        return encode(pb.SolveResponse(exporter_response=response))
 
-    async def _run(self, job: Job, request: m.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:
+    async def _run(self, job: Job, request: pb.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:
         settings = Settings(
-            entitlements=entitlements_of(request.entitlements, self._builds.config),
+            entitlements=entitlements_of(tuple(request.entitlements), self._builds.config),
             platform=self._builds.host,
-            policy=request.policy.rules if request.policy else (),
+            policy=tuple(to_value(rule, PolicyRule) for rule in request.policy.rules),
         )
         begun = self._builds.begun(
             settings,
             cause,
-            frontend=request.frontend or (DOCKERFILE if request.definition is None else ""),
-            options=request.frontend_attributes,
+            frontend=request.frontend or ("" if request.HasField("definition") else DOCKERFILE),
+            options=sorted_dict(request.frontend_attributes),
             names=job.names,
             is_recorded=not request.internal,
             progress=progress,
             reference=request.ref,
         )
-        async with begun as build, aclosing(Bridge(self._builds, build, request.frontend_inputs)) as bridge:
+        async with (
+            begun as build,
+            aclosing(Bridge(self._builds, build, sorted_dict(request.frontend_inputs))) as bridge,
+        ):
             build.session = request.session
             self._bridges[request.ref] = bridge
             self._wake()
             return await job.run(build, bridge)
 
     async def _status(self, call: Call) -> None:
-        ref, history = (await read_request(call, m.StatusRequest)).ref, self._builds.history
+        ref, history = (await read_request(call, pb.StatusRequest)).ref, self._builds.history
         if ref not in self._progress and ref not in history.details and history.find(ref):
             raise Status(grpc.NOT_FOUND, f"the output of build {ref} is not kept; `replay why-rebuilt` shows its steps")
         call.begin()
@@ -191,17 +197,17 @@ class Control:
             await call.send(encode(status_response(batch)))
 
     async def _disk_usage(self, call: Call) -> bytes:
-        asked = await read_request(call, m.UsageRequest)
-        found = filter(matcher(asked.filter), await self._builds.cache.records())
-        return encode(m.UsageResponse(record=tuple(map(_usage, found))))
+        asked = await read_request(call, pb.UsageRequest)
+        found = filter(matcher(tuple(asked.filter)), await self._builds.cache.records())
+        return encode(pb.UsageResponse(record=tuple(map(_usage, found))))
 
     async def _prune(self, cause: Cause, call: Call) -> None:
-        asked = await read_request(call, m.PruneRequest)
+        asked = await read_request(call, pb.PruneRequest)
         call.begin()
         wanted = Prune(
             all=asked.all,
             unused_ns=asked.keep_duration,
-            filters=asked.filter,
+            filters=tuple(asked.filter),
             reserved=asked.reserved_space,
             max_used=asked.max_used_space,
             min_free=asked.min_free_space,
@@ -219,26 +225,26 @@ class _Tunnel:
 
     async def send_all(self, data: bytes) -> None:
         try:
-            await self._call.send(encode(m.Data(data=data)))
+            await self._call.send(encode(pb.Data(data=data)))
         except Gone as gone:
             raise trio.BrokenResourceError from gone
 
     async def receive_some(self, max_bytes: int) -> bytes:
         try:
             batch = await self._call.messages.batch()
-            return b"".join(decode(message, m.Data).data for message in batch)
+            return b"".join(decode(message, pb.Data).data for message in batch)
         except (ValueError, Gone, Status) as error:
             raise trio.BrokenResourceError from error
 
 
-def _usage(record: Record) -> m.UsageRecord:
-    return m.UsageRecord(
+def _usage(record: Record) -> pb.UsageRecord:
+    return pb.UsageRecord(
         id=record.id,
         mutable=record.kind == CACHE_MOUNT,
         in_use=record.in_use,
         size=record.size,
-        created_at=m.time_of(record.created_at),
-        last_used_at=m.time_of(record.used_at),
+        created_at=timestamp(record.created_at),
+        last_used_at=timestamp(record.used_at),
         usage_count=record.uses,
         description=record.description,
         record_type=record.kind,

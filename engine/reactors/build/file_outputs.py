@@ -9,7 +9,7 @@ from __future__ import annotations
 import posixpath
 from itertools import combinations
 
-from engine.build.messages import NS
+from engine.aggregates.values.rfc3339 import NS
 from engine.build.operations import NONE, Copy, FileAction
 from engine.build.outputs import Output, invalid
 from engine.drivers.ports.build_trees import Tree

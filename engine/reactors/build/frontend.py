@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.rfc3339 import NS
 from engine.build.dockerfile.frontend import build as begin
 from engine.build.dockerfile.interface import (
     Asking,
@@ -32,7 +33,6 @@ from engine.build.dockerfile.interface import (
 )
 from engine.build.dockerfile.steps import Output, Step, assemble, named
 from engine.build.graph import Graph
-from engine.build.messages import NS
 from engine.build.operations import Source
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import BuildTrees, Tree

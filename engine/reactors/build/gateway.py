@@ -13,6 +13,7 @@ from engine.aggregates.values.config import HostConfig
 from engine.build.dockerfile.interface import Request
 from engine.build.graph import to_definition
 from engine.build.manifests import platform_json
+from engine.build.operations import Platform
 from engine.build.outputs import flag
 from engine.build.programs import Program, find_program
 from engine.http2.connection import Connection, Serve
@@ -21,6 +22,7 @@ from engine.reactors.build.results import Build
 from engine.reactors.build.service import Builds
 from engine.reactors.build.step_networks import NO_NETWORK
 from engine.reactors.build.steps import SHM_BYTES, bind_mount
+from engine.rpc.messages import sorted_dict, to_value
 
 _LABEL = "moby.buildkit.frontend."
 _OWN_GRAPH = "/run/config/buildkit/metadata/frontend.bin"
@@ -64,7 +66,13 @@ def _check_capabilities(program: Program, request: Request) -> None:
 
 def _environment(builds: Builds, request: Request) -> list[str]:
     worker = builds.worker()
-    workers = [{"id": worker.id, "labels": worker.labels, "platforms": list(map(platform_json, worker.platforms))}]
+    workers = [
+        {
+            "id": worker.id,
+            "labels": sorted_dict(worker.labels),
+            "platforms": [platform_json(to_value(platform, Platform)) for platform in worker.platforms],
+        }
+    ]
     # The engine has imported the caches already, and their addresses may contain tokens.
     options = [f"{name}={value}" for name, value in request.options.items() if name != "cache-imports"]
     return [

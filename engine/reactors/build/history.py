@@ -13,15 +13,15 @@ import msgspec
 
 from engine.aggregates.build_cache import ForgetBuilds
 from engine.aggregates.decider import Cause
-from engine.build import messages as m
 from engine.build.graph import digest_of
-from engine.build.wire import encode
 from engine.http2 import grpc
 from engine.http2.grpc import Call, Method, Status
 from engine.projections.builds import KEPT, PastBuild
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.progress import Progress
 from engine.reactors.build.requests import read_request
+from engine.rpc.messages import encode, timestamp
+from engine.rpc.proto import buildkit_pb2 as pb
 
 _STARTED, _COMPLETE = range(2)
 _ENDS = ("build.finished", "build.failed", "build.cancelled")
@@ -36,7 +36,7 @@ class Details(msgspec.Struct, frozen=True, kw_only=True):
     progress: Progress
     response: Mapping[str, str] = {}
     provenances: Mapping[str, bytes] = {}
-    failure: m.Failure | None = None
+    failure: pb.Failure | None = None
 
 
 class History:
@@ -57,13 +57,13 @@ class History:
         return next((build for build in self._context.views.builds.all() if build.reference == reference), None)
 
     async def describe_blob(self, call: Call) -> bytes:
-        digest = (await read_request(call, m.ContentRequest)).digest
-        return encode(m.ContentInfo(info=m.ContentSize(digest=digest, size=len(self._blob(digest)))))
+        digest = (await read_request(call, pb.ContentRequest)).digest
+        return encode(pb.ContentInfo(info=pb.ContentSize(digest=digest, size=len(self._blob(digest)))))
 
     async def read_blob(self, call: Call) -> bytes:
-        asked = await read_request(call, m.ContentRequest)
+        asked = await read_request(call, pb.ContentRequest)
         return encode(
-            m.ContentChunk(offset=asked.offset, data=self._blob(asked.digest)[asked.offset :][: asked.size or None])
+            pb.ContentChunk(offset=asked.offset, data=self._blob(asked.digest)[asked.offset :][: asked.size or None])
         )
 
     def _blob(self, digest: str) -> bytes:
@@ -78,7 +78,7 @@ class History:
 
     async def _listen(self, call: Call) -> None:
         """Send the existing builds, oldest first. Then, unless the client wants only those, send new events."""
-        asked = await read_request(call, m.HistoryRequest)
+        asked = await read_request(call, pb.HistoryRequest)
         position = self._context.pump.position
         call.begin()
         known = [build for build in self._context.views.builds.all() if asked.ref in ("", build.reference)]
@@ -96,7 +96,7 @@ class History:
                     return
 
     async def _update(self, cause: Cause, call: Call) -> bytes:
-        asked = await read_request(call, m.HistoryUpdate)
+        asked = await read_request(call, pb.HistoryUpdate)
         if asked.pinned:
             raise Status(grpc.UNIMPLEMENTED, "pinning builds in the history is not supported")
         if asked.delete:
@@ -108,28 +108,28 @@ class History:
         return b""
 
 
-def _result(provenance: bytes) -> m.HistoryResult:
-    attestation = m.Descriptor(
+def _result(provenance: bytes) -> pb.HistoryResult:
+    attestation = pb.Descriptor(
         media_type="application/vnd.in-toto+json",
         digest=digest_of(provenance),
         size=len(provenance),
         annotations={"in-toto.io/predicate-type": "https://slsa.dev/provenance/v0.2"},
     )
-    return m.HistoryResult(attestations=(attestation,))
+    return pb.HistoryResult(attestations=(attestation,))
 
 
 def _event(build: PastBuild, details: Details | None) -> bytes:
     results = {platform: _result(body) for platform, body in details.provenances.items()} if details else {}
     error = None
     if build.error:
-        error = m.Failure(code=_CANCELLED if build.is_cancelled else _FAILED, message=build.error)
-    record = m.HistoryRecord(
+        error = pb.Failure(code=_CANCELLED if build.is_cancelled else _FAILED, message=build.error)
+    record = pb.HistoryRecord(
         ref=build.reference,
         frontend=build.frontend,
         attributes=build.options,
         error=error,
-        created=m.time_of(build.started_at),
-        completed=m.time_of(build.ended_at),
+        created=timestamp(build.started_at),
+        completed=timestamp(build.ended_at),
         cached_steps=build.found,
         total_steps=build.steps,
         completed_steps=build.steps,
@@ -137,4 +137,4 @@ def _event(build: PastBuild, details: Details | None) -> bytes:
         result=results.pop("", None),
         results=results,
     )
-    return encode(m.HistoryEvent(type=_COMPLETE if build.ended_at else _STARTED, record=record))
+    return encode(pb.HistoryEvent(type=_COMPLETE if build.ended_at else _STARTED, record=record))

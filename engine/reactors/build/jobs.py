@@ -13,11 +13,19 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.build import messages as m
 from engine.build.dockerfile.interface import BuiltImage
 from engine.build.frontend_results import images_of, texts_of
 from engine.build.manifests import Attestation
-from engine.build.outputs import FILES, STORED, annotations_of, attestations_of, cache_output_of, invalid, output_of
+from engine.build.outputs import (
+    FILES,
+    STORED,
+    Exporter,
+    annotations_of,
+    attestations_of,
+    cache_output_of,
+    invalid,
+    output_of,
+)
 from engine.build.programs import SPDX
 from engine.build.provenance import Invocation, Parameters, parameters_of, provenance
 from engine.reactors.build.bridge import BUNDLE, Bridge
@@ -28,6 +36,8 @@ from engine.reactors.build.image_outputs import Built, ImageOutput
 from engine.reactors.build.requests import decoded
 from engine.reactors.build.results import Build, together
 from engine.reactors.build.service import Builds
+from engine.rpc.messages import sorted_dict, to_value
+from engine.rpc.proto import buildkit_pb2 as pb
 
 ATTESTATIONS_MAX = 100
 ATTESTED_BYTES_MAX = 80 << 20
@@ -43,24 +53,25 @@ class _Statement(msgspec.Struct, frozen=True, rename="camel"):
 class Job:
     """Raises Rejected for a request that cannot be fulfilled, before anything is built."""
 
-    def __init__(self, builds: Builds, request: m.SolveRequest) -> None:
+    def __init__(self, builds: Builds, request: pb.SolveRequest) -> None:
         if request.policy_session or request.proxy_network:
             raise Rejected(Reason.NOT_IMPLEMENTED, "policies that the client evaluates are not supported")
         self._builds = builds
         self._request = request
-        exporters = request.exporters
+        self._options = sorted_dict(request.frontend_attributes)
+        exporters = tuple(to_value(exporter, Exporter) for exporter in request.exporters)
         if not exporters and request.exporter:
-            exporters = (m.Exporter(type=request.exporter, attributes=request.exporter_attributes),)
-        if (epoch := request.frontend_attributes.get("build-arg:SOURCE_DATE_EPOCH", "")).isdecimal():
+            exporters = (Exporter(type=request.exporter, attributes=sorted_dict(request.exporter_attributes)),)
+        if (epoch := self._options.get("build-arg:SOURCE_DATE_EPOCH", "")).isdecimal():
             exporters = tuple(
                 replace(one, attributes={"source-date-epoch": epoch, **one.attributes}) for one in exporters
             )
         self._outputs = [output_of(exporter, number) for number, exporter in enumerate(exporters)]
-        self._cache = request.cache or m.CacheOptions()
-        self._cache_outputs = [cache_output_of(one) for one in self._cache.exports]
+        self._cache_imports = [to_value(place, Exporter) for place in request.cache.imports]
+        self._cache_outputs = [cache_output_of(to_value(place, Exporter)) for place in request.cache.exports]
         for one in self._cache_outputs:
             check_cache_output(one)
-        attest = attestations_of(request.frontend_attributes)
+        attest = attestations_of(self._options)
         self._sbom = attest.get("sbom")
         self._provenance = parameters_of(attest["provenance"]) if "provenance" in attest else None
         self._started_at = builds.clock.now_ns()
@@ -72,14 +83,14 @@ class Job:
     async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
         """Return the response of the exporters. Raises Rejected, PortError, Failed, or a frontend's Status."""
         caches = CacheTransfers(self._builds, build)
-        await caches.load(self._cache.imports)
+        await caches.load(self._cache_imports)
         result = await bridge.result_of(self._request)
-        if self._request.internal and not self._outputs and result == m.Result():
+        if self._request.internal and not self._outputs and result == pb.Result():
             return {}  # the client has only asked for the capabilities
         images = images_of(result, bridge.graph_of, self._builds.host)
         products = await together(partial(self._product, build), images)
         attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
-        built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.refs is not None)
+        built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs"))
         separate = [one for one in self._cache_outputs if one.place.type != INLINE]
         response = texts_of(result, "frontend.")
         annotations = annotations_of(texts_of(result, "annotation"))
@@ -102,12 +113,12 @@ class Job:
         return Product(image=image, tree=tree, cache="all" if is_cache else "")
 
     async def _attestations(
-        self, build: Build, bridge: Bridge, result: m.Result, image: BuiltImage, images: Sequence[BuiltImage]
+        self, build: Build, bridge: Bridge, result: pb.Result, image: BuiltImage, images: Sequence[BuiltImage]
     ) -> tuple[Attestation, ...]:
         """Return those of the frontend, an SBOM if the frontend has made none, and the provenance."""
-        given = list(result.attestations.get(image.id, m.Attestations()).attestations)
+        given = list(result.attestations.get(image.id, pb.Attestations()).attestations)
         if self._sbom is not None and not any(one.predicate_type == SPDX for one in given):
-            given.append(await bridge.scanned(image, self._request.frontend_attributes, self._sbom))
+            given.append(await bridge.scanned(image, self._options, self._sbom))
         found: list[Attestation] = []
         for one in given:
             found += await self._read(build, bridge, one, ATTESTATIONS_MAX - len(found))
@@ -123,13 +134,14 @@ class Job:
             finished_at=self._builds.clock.now_ns(),
         )
         # Version 0.2, because older clients read no other in the history.
-        self.provenances[image.id if result.refs else ""] = provenance(invocation, Parameters(version="v0.2")).predicate
+        platform = image.id if result.HasField("refs") else ""
+        self.provenances[platform] = provenance(invocation, Parameters(version="v0.2")).predicate
         return (*found, provenance(invocation, self._provenance)) if self._provenance else tuple(found)
 
-    async def _read(self, build: Build, bridge: Bridge, given: m.Attestation, at_most: int) -> list[Attestation]:
+    async def _read(self, build: Build, bridge: Bridge, given: pb.Attestation, at_most: int) -> list[Attestation]:
         """Return the predicate in a file, or the statements in a folder."""
         trees = self._builds.trees
-        tree = await self._builds.solver.solve(build, bridge.graph_of(given.ref.id if given.ref else ""))
+        tree = await self._builds.solver.solve(build, bridge.graph_of(given.ref.id))
         is_bundle, found = given.kind == BUNDLE, []
         files = await trees.entries(tree, given.path, inside=is_bundle)
         self._attested_bytes += sum(file.size for file in files)
@@ -147,7 +159,7 @@ class Job:
         return sorted(found, key=lambda one: not one.file.startswith("sbom."))
 
 
-def _attestation(given: m.Attestation, name: str, body: bytes) -> Attestation:
+def _attestation(given: pb.Attestation, name: str, body: bytes) -> Attestation:
     try:
         if given.kind == BUNDLE:
             statement = msgspec.json.decode(body, type=_Statement)

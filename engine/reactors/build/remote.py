@@ -14,8 +14,8 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from urllib.parse import unquote, urlsplit
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.rfc3339 import NS
 from engine.build.graph import Vertex, digest_of
-from engine.build.messages import NS
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.drivers.ports.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.ports.registry import Registry, WebContent, WebRequest

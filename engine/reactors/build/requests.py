@@ -1,7 +1,7 @@
 """Reads the requests of BuildKit's clients, within limits and without delaying other clients.
 
-Owns how long a request may be, and which ones a thread decodes: large ones, because decoding takes some microseconds
-for each element.
+Owns how long a request may be, and which ones a thread decodes: large ones, because counting and converting their
+elements takes some microseconds for each.
 """
 
 from __future__ import annotations
@@ -10,18 +10,19 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import trio
+from google.protobuf.message import Message
 
-from engine.build import messages as m
 from engine.build.graph import Graph, from_definition
-from engine.build.wire import Message, decode
 from engine.http2 import grpc
 from engine.http2.grpc import Call, Status
+from engine.rpc.messages import decode
+from engine.rpc.proto import buildkit_pb2 as pb
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
 REQUEST_BYTES_MAX = 1 << 20
-_WITH_A_GRAPH = (m.SolveRequest, m.BridgeSolveRequest, m.ReturnRequest)
+_WITH_A_GRAPH = (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest)
 """Requests that contain graphs or results may have the protocol's maximal length."""
 _AT_ONCE_BYTES_MAX = 16 << 10
 _decoding = trio.CapacityLimiter(1)

@@ -19,8 +19,8 @@ from engine.aggregates.values.platform import Platform as ImagePlatform
 from engine.build.cache_format import CachedStep
 from engine.build.graph import Vertex, digest_of
 from engine.build.keys import Key
-from engine.build.messages import PolicyRule
 from engine.build.operations import Platform
+from engine.build.source_policy import PolicyRule
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials

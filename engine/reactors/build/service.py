@@ -16,7 +16,6 @@ import trio
 from engine.aggregates.build import BeginBuild, ReportBuildFailed, ReportBuildFinished
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image import ImageState
-from engine.build import messages as m
 from engine.build.dockerfile.interface import DOCKERFILE_VERSION
 from engine.build.operations import Platform as WirePlatform
 from engine.build.redaction import without_arguments, without_values
@@ -40,13 +39,16 @@ from engine.reactors.build.steps import Steps
 from engine.reactors.build.stores import Content
 from engine.reactors.images.service import Images
 from engine.reactors.images.transfers import first_failure
+from engine.rpc.messages import to_message
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
 
 if TYPE_CHECKING:
     from engine.reactors.build.control import Control
     from engine.reactors.build.session_builds import SessionBuilds
 
 _LABEL = "org.mobyproject.buildkit.worker."
-VERSION = m.Version(package="ishmael", version="v0.13.0", dockerfile=DOCKERFILE_VERSION)
+VERSION = pb.Version(package="ishmael", version="v0.13.0", dockerfile=DOCKERFILE_VERSION)
 """The version of BuildKit whose protocol is implemented."""
 
 
@@ -150,7 +152,7 @@ class Builds:
 
         return SessionBuilds(self)
 
-    def worker(self) -> m.Worker:
+    def worker(self) -> pb.Worker:
         """Describe the engine to clients. Without the label `snapshotter`, buildx refuses several platforms,
         attestations, OCI archives and separate caches."""
         labels = {"hostname": "ishmael"}
@@ -159,10 +161,10 @@ class Builds:
         if addresses := self.processes.host_gateway():
             labels["moby.host-gateway-ip"] = addresses[0]
         emulated = (WirePlatform(os="linux", architecture=name) for name in self._context.ports.host.emulated())
-        return m.Worker(
+        return pb.Worker(
             id="ishmael",
             labels={_LABEL + name: value for name, value in labels.items()},
-            platforms=(self.host, *emulated),
+            platforms=[to_message(platform, llb_pb2.Platform) for platform in (self.host, *emulated)],
             version=VERSION,
         )
 

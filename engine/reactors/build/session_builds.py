@@ -13,9 +13,7 @@ from collections.abc import AsyncIterator, Mapping
 import trio
 
 from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.build import messages as m
 from engine.build.dockerfile.interface import DOCKERFILE
-from engine.build.wire import encode
 from engine.errors import PortError
 from engine.http2.grpc import Status
 from engine.planning.build_requests import UPLOAD, ArchiveBuild
@@ -28,6 +26,8 @@ from engine.reactors.build.solver import Failed
 from engine.reactors.build.statuses import status_response
 from engine.reactors.build.steps import HOST_NETWORK, entitlements_of
 from engine.reactors.images.layers import Emit
+from engine.rpc.messages import encode
+from engine.rpc.proto import buildkit_pb2 as pb
 
 UPLOAD_S = 30.0
 """How long a build and the request with its context wait for each other."""
@@ -98,19 +98,19 @@ class SessionBuilds:
         build.contexts = {"context": (part,), "dockerfile": (part,)}
 
 
-def _request(wish: ArchiveBuild) -> m.SolveRequest:
+def _request(wish: ArchiveBuild) -> pb.SolveRequest:
     named = {"name": ",".join(map(str, wish.names))}
-    exporters = [m.Exporter(type=one.type, attributes={**named, **(one.attrs or {})}) for one in wish.outputs]
+    exporters = [pb.Exporter(type=one.type, attributes={**named, **(one.attrs or {})}) for one in wish.outputs]
     is_cache = wish.options.get("build-arg:BUILDKIT_INLINE_CACHE", "").lower() in ("1", "t", "true")
-    return m.SolveRequest(
+    return pb.SolveRequest(
         frontend=DOCKERFILE,
         frontend_attributes=wish.options,
         exporters=tuple(
-            one for one in exporters or [m.Exporter(type="moby", attributes=named)] if one.type != "cacheonly"
+            one for one in exporters or [pb.Exporter(type="moby", attributes=named)] if one.type != "cacheonly"
         ),
-        cache=m.CacheOptions(
-            exports=(m.Exporter(type="inline"),) * is_cache,
-            imports=tuple(m.Exporter(type="registry", attributes={"ref": name}) for name in wish.cache_from),
+        cache=pb.CacheOptions(
+            exports=(pb.Exporter(type="inline"),) * is_cache,
+            imports=tuple(pb.Exporter(type="registry", attributes={"ref": name}) for name in wish.cache_from),
         ),
     )
 

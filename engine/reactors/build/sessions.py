@@ -13,14 +13,13 @@ from typing import TypeVar
 
 import msgspec
 import trio
+from google.protobuf.message import Message
 
 from engine.aggregates.build import ChangedFiles
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.reference import DEFAULT_DOMAIN, Reference
-from engine.build import messages as m
 from engine.build.graph import Vertex
 from engine.build.operations import Source
-from engine.build.wire import Message, decode, encode
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import BuildTrees, Tree
 from engine.drivers.ports.registry import Credentials
@@ -31,6 +30,8 @@ from engine.http2.connection import ByteStream, Connection, Gone, Headers, Strea
 from engine.reactors.build.kept_sources import KeptSource, KeptSources
 from engine.reactors.build.progress import Transferred
 from engine.reactors.build.results import Build, Result
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
 
 M = TypeVar("M", bound=Message)
 ARRIVAL_S = 5.0
@@ -162,10 +163,10 @@ class Sessions:
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
         host = _HUB_HOST if reference.domain == DEFAULT_DOMAIN else reference.domain
         try:
-            answer = await self.call(build, _CREDENTIALS, encode(m.CredentialsRequest(host=host)))
+            answer = await self.call(build, _CREDENTIALS, encode(pb.CredentialsRequest(host=host)))
         except grpc.Status:
             return None  # the client has none, or its credential helper failed
-        found = answered(answer or b"", m.CredentialsResponse)
+        found = answered(answer or b"", pb.CredentialsResponse)
         if not found.secret:
             return None
         if not found.username:
@@ -175,14 +176,14 @@ class Sessions:
     async def secret(self, build: Build, secret_id: str) -> bytes | None:
         """Return None for a secret that the client does not know."""
         try:
-            answer = await self.call(build, _SECRET, encode(m.SecretRequest(id=secret_id)))
+            answer = await self.call(build, _SECRET, encode(pb.SecretRequest(id=secret_id)))
         except grpc.Status as status:
             if status.code == grpc.NOT_FOUND:
                 return None
             raise PortError("secret", f"secret {secret_id}: {status.message}") from status
         if answer is None:
             return None
-        data = answered(answer, m.Data).data
+        data = answered(answer, pb.Data).data
         if len(data) > SECRET_BYTES_MAX:
             raise PortError("secret", f"invalid secret size {len(data)}", fault=Fault.INVALID)
         return data
@@ -194,14 +195,14 @@ class Sessions:
             raise PortError("session", "the client uploads nothing", fault=Fault.INVALID)
         with session.calling(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session"))) as stream:
             async for message in grpc.Messages(stream):
-                yield answered(message, m.Data).data
+                yield answered(message, pb.Data).data
             await grpc.finish(stream)
 
     # -- ssh agents ----------------------------------------------------------------------------------------------------
 
     async def has_agent(self, build: Build, agent_id: str) -> bool:
         try:
-            return await self.call(build, _CHECK_AGENT, encode(m.AgentRequest(id=agent_id))) is not None
+            return await self.call(build, _CHECK_AGENT, encode(pb.AgentRequest(id=agent_id))) is not None
         except grpc.Status:
             return False
 
@@ -291,7 +292,7 @@ class Sessions:
             async for chunk in chunks:
                 for position in range(0, len(chunk), _CHUNK_BYTES):
                     part = chunk[position : position + _CHUNK_BYTES]
-                    await stream.send(grpc.framed(encode(m.Data(data=part))))
+                    await stream.send(grpc.framed(encode(pb.Data(data=part))))
             await stream.send(b"", end=True)
             await grpc.finish(stream)
 
@@ -333,7 +334,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
     async def answer() -> None:
         with suppress(*broken):
             async for message in grpc.Messages(stream):
-                await client.send_all(answered(message, m.Data).data)
+                await client.send_all(answered(message, pb.Data).data)
         nursery.cancel_scope.cancel()
 
     async with client:
@@ -345,7 +346,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
                 nursery.start_soon(answer)
                 with suppress(*broken):
                     while data := await client.receive_some(1 << 15):
-                        await stream.send(grpc.framed(encode(m.Data(data=bytes(data)))))
+                        await stream.send(grpc.framed(encode(pb.Data(data=bytes(data)))))
                 with suppress(Gone):
                     await stream.send(b"", end=True)
 

@@ -19,14 +19,14 @@ from engine.aggregates.values.descriptor import Descriptor, descriptor_of
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id
 from engine.aggregates.values.reference import Reference
-from engine.build import messages as m
-from engine.build.wire import encode
 from engine.drivers.ports.registry import Credentials, Registry
 from engine.drivers.ports.storage import BlobStore, LayerStore
 from engine.errors import Fault, PortError
 from engine.http2 import grpc
 from engine.reactors.build.sessions import Session, answered
 from engine.reactors.images.holds import Hold
+from engine.rpc.messages import encode
+from engine.rpc.proto import buildkit_pb2 as pb
 
 DOCUMENT_BYTES_MAX = 8 << 20
 CONTENT = "/containerd.services.content.v1.Content"
@@ -95,31 +95,31 @@ class ClientStore:
 
     async def read(self, digest: Digest) -> AsyncIterator[bytes]:
         with self._session.calling(f"{CONTENT}/Read", self._metadata) as stream:
-            await stream.send(grpc.framed(encode(m.ContentRequest(digest=digest))), end=True)
+            await stream.send(grpc.framed(encode(pb.ContentRequest(digest=digest))), end=True)
             async for message in grpc.Messages(stream):
-                yield answered(message, m.ContentChunk).data
+                yield answered(message, pb.ContentChunk).data
             await grpc.finish(stream)
 
     async def has(self, blob: Descriptor) -> bool:
         with self._session.calling(f"{CONTENT}/Info", self._metadata) as stream:
-            await stream.send(grpc.framed(encode(m.ContentRequest(digest=blob.digest))), end=True)
+            await stream.send(grpc.framed(encode(pb.ContentRequest(digest=blob.digest))), end=True)
             return bool(await grpc.Messages(stream).one())
 
     async def write(self, blob: Descriptor, chunks: Chunks) -> None:
         """The client acknowledges each message. It ends the call early if it has the blob by now."""
         ref = f"{self._session.id}-{blob.digest}"
-        request = m.ContentWrite(action=_WRITE, ref=ref, total=blob.size, expected=blob.digest)
+        request, offset = partial(pb.ContentWrite, ref=ref, total=blob.size, expected=blob.digest), 0
         with self._session.calling(f"{CONTENT}/Write", self._metadata, tolerated=grpc.EXISTS) as stream:
             answers = grpc.Messages(stream)
             async with closed_after(chunks(0)) as source:
                 async for chunk in source:
                     for start in range(0, len(chunk), _CHUNK_BYTES):
                         data = chunk[start : start + _CHUNK_BYTES]
-                        await stream.send(grpc.framed(encode(replace(request, data=data))))
+                        await stream.send(grpc.framed(encode(request(action=_WRITE, offset=offset, data=data))))
                         if not await answers.batch():
                             await grpc.finish(stream)
-                        request = replace(request, offset=request.offset + len(data))
-            await stream.send(grpc.framed(encode(replace(request, action=_COMMIT))), end=True)
+                        offset += len(data)
+            await stream.send(grpc.framed(encode(request(action=_COMMIT, offset=offset))), end=True)
             await grpc.finish(stream)
 
     async def publish(self, manifest: Descriptor, body: bytes) -> None:

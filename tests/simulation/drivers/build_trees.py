@@ -18,8 +18,7 @@ from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build.keys import Selection
-from engine.build.messages import Stat
-from engine.build.operations import Copy, FileAction
+from engine.build.operations import Copy, FileAction, Stat
 from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress

@@ -28,7 +28,6 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build import operations
 from engine.build.keys import Selection
-from engine.build.wire import decode
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.incoming import exchange, feed, save
@@ -47,6 +46,8 @@ from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Pe
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
 from engine.errors import Fault, PortError
+from engine.rpc.messages import decode, to_value
+from engine.rpc.proto import llb_pb2
 
 _LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "exact-size"
 
@@ -285,7 +286,8 @@ class LinuxBuildTrees:
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
         given = {"lowers": self.directories(tree), "path": path, "inside": inside, "pattern": pattern}
-        entries = (decode(base64.b64decode(one), operations.Stat) for one in await self._run("list_entries", given))
+        encoded = await self._run("list_entries", given)
+        entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
     async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:

@@ -16,23 +16,31 @@ from typing import TypeVar
 
 import msgspec
 import trio
-from msgspec.structs import replace
+from google.protobuf.message import Message
 
 from engine.aggregates.values.cluster import CsiNode
 from engine.aggregates.values.cluster_volume import CsiVolume, Topology, VolumeInfo
-from engine.build.wire import M, Message
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.volume.plugged import opened_on_host
-from engine.drivers.plugins import csi_messages as m
 from engine.drivers.ports.csi import MountedVolume
 from engine.drivers.ports.plugins import Plugin, Plugins
 from engine.errors import Fault, PortError
+from engine.rpc.messages import M, sorted_dict
+from engine.rpc.proto import csi_pb2 as pb
 
 CONTROLLER, NODE = "csicontroller", "csinode"
 STAGED, PUBLISHED = "/data/staged", "/data/published"
 DESCRIPTION_BYTES_MAX = 1024
 """It is part of each heartbeat."""
+CONTROLLER_SERVICE = 1
+"""A capability of a plugin."""
+CREATE_DELETE_VOLUME, PUBLISH_UNPUBLISH_VOLUME = 1, 2
+"""Capabilities of its controller."""
+STAGE_UNSTAGE_VOLUME = 1
+"""A capability of its node."""
+SINGLE_NODE_WRITER, SINGLE_NODE_READER_ONLY = 1, 2
+MULTI_NODE_READER_ONLY, MULTI_NODE_SINGLE_WRITER, MULTI_NODE_MULTI_WRITER = 3, 4, 5
 T = TypeVar("T")
 
 
@@ -47,10 +55,10 @@ class CsiStorage:
 
     async def create(self, volume: CsiVolume) -> VolumeInfo:
         settings, spec = volume.settings, volume.settings.spec
-        plugin = await self._controller(volume, m.CREATE_DELETE_VOLUME)
+        plugin = await self._controller(volume, CREATE_DELETE_VOLUME)
         if plugin is None:  # The volume exists already, and its options say where.
             return VolumeInfo(volume_id=settings.name, volume_context=settings.driver_opts)
-        request = m.CreateVolume(
+        request = pb.CreateVolume(
             name=settings.name,
             capabilities=(_capability(volume),),
             parameters=settings.driver_opts,
@@ -58,51 +66,61 @@ class CsiStorage:
         )
         # The CLI always sends these two, and CSI forbids them to be empty.
         if (size := spec.capacity_range) and (size.required_bytes or size.limit_bytes):
-            request = replace(request, capacity=m.CapacityRange(size.required_bytes, size.limit_bytes))
+            request.capacity.CopyFrom(
+                pb.CapacityRange(required_bytes=size.required_bytes, limit_bytes=size.limit_bytes)
+            )
         if (places := spec.accessibility_requirements) and (places.requisite or places.preferred):
-            both = (tuple(m.Topology(each.segments) for each in some) for some in (places.requisite, places.preferred))
-            request = replace(request, topology=m.TopologyRequirement(*both))
-        made = (await _call(plugin, "Controller/CreateVolume", request, m.Created)).volume
-        if made is None or not made.volume_id:
+            request.topology.requisite.extend(pb.Topology(segments=place.segments) for place in places.requisite)
+            request.topology.preferred.extend(pb.Topology(segments=place.segments) for place in places.preferred)
+        made = (await _call(plugin, "Controller/CreateVolume", request, pb.Created)).volume
+        if not made.volume_id:
             raise PortError("CreateVolume", "CreateVolume: the response names no volume")
         return VolumeInfo(
             capacity_bytes=made.capacity_bytes,
             volume_id=made.volume_id,
-            volume_context=made.volume_context,
-            accessible_topology=tuple(Topology(segments=each.segments) for each in made.topology),
+            volume_context=sorted_dict(made.volume_context),
+            accessible_topology=tuple(Topology(segments=sorted_dict(each.segments)) for each in made.topology),
         )
 
     async def delete(self, volume: CsiVolume) -> None:
-        if plugin := await self._controller(volume, m.CREATE_DELETE_VOLUME):
-            await _undo(plugin, "Controller/DeleteVolume", m.DeleteVolume(volume.info.volume_id, volume.secrets))
+        if plugin := await self._controller(volume, CREATE_DELETE_VOLUME):
+            request = pb.DeleteVolume(volume_id=volume.info.volume_id, secrets=volume.secrets)
+            await _undo(plugin, "Controller/DeleteVolume", request)
 
     async def attach(self, volume: CsiVolume, csi_node_id: str) -> Mapping[str, str]:
-        plugin, info = await self._controller(volume, m.PUBLISH_UNPUBLISH_VOLUME), volume.info
+        plugin, info = await self._controller(volume, PUBLISH_UNPUBLISH_VOLUME), volume.info
         if plugin is None:
             return {}
-        request = m.ControllerPublishVolume(
-            info.volume_id, csi_node_id, _capability(volume), volume.secrets, info.volume_context
+        request = pb.ControllerPublishVolume(
+            volume_id=info.volume_id,
+            node_id=csi_node_id,
+            capability=_capability(volume),
+            secrets=volume.secrets,
+            volume_context=info.volume_context,
         )
-        return (await _call(plugin, "Controller/ControllerPublishVolume", request, m.Published)).publish_context
+        published = await _call(plugin, "Controller/ControllerPublishVolume", request, pb.Published)
+        return sorted_dict(published.publish_context)
 
     async def detach(self, volume: CsiVolume, csi_node_id: str) -> None:
         """Here NOT_FOUND is a failure: CSI uses it for a volume that cannot be assumed to be detached."""
-        if plugin := await self._controller(volume, m.PUBLISH_UNPUBLISH_VOLUME):
-            request = m.ControllerUnpublishVolume(volume.info.volume_id, csi_node_id, volume.secrets)
-            await _call(plugin, "Controller/ControllerUnpublishVolume", request, m.Empty)
+        if plugin := await self._controller(volume, PUBLISH_UNPUBLISH_VOLUME):
+            request = pb.ControllerUnpublishVolume(
+                volume_id=volume.info.volume_id, node_id=csi_node_id, secrets=volume.secrets
+            )
+            await _call(plugin, "Controller/ControllerUnpublishVolume", request, pb.Empty)
 
     async def _controller(self, volume: CsiVolume, capability: int) -> Plugin | None:
         """Return the volume's plugin if its controller has the capability."""
         plugin = await self._plugins.find(volume.settings.driver, CONTROLLER)
-        if not await _can(plugin, "Identity/GetPluginCapabilities", m.CONTROLLER_SERVICE):
+        if not await _can(plugin, "Identity/GetPluginCapabilities", CONTROLLER_SERVICE):
             return None
         return plugin if await _can(plugin, "Controller/ControllerGetCapabilities", capability) else None
 
     async def describe(self, plugin: str) -> CsiNode | None:
         if plugin not in self._plugins.active(NODE):
             return None
-        said = await _call(await self._plugins.find(plugin, NODE), "Node/NodeGetInfo", m.Empty(), m.NodeInfo)
-        topology = said.topology.segments if said.topology else {}
+        said = await _call(await self._plugins.find(plugin, NODE), "Node/NodeGetInfo", pb.Empty(), pb.NodeInfo)
+        topology = sorted_dict(said.topology.segments)
         node = CsiNode(plugin=plugin, node_id=said.node_id, volumes_max=said.volumes_max, topology=topology)
         if not node.node_id or len(msgspec.msgpack.encode(node)) > DESCRIPTION_BYTES_MAX:
             raise PortError("NodeGetInfo", "NodeGetInfo: the response names no node, or is too long")
@@ -117,21 +135,35 @@ class CsiStorage:
         )
         if staging:
             await _in_thread(partial(_make_directories, plugin, staging))
-            stage = m.NodeStageVolume(info.volume_id, context, staging, capability, volume.secrets, info.volume_context)
-            await _call(plugin, "Node/NodeStageVolume", stage, m.Empty)
+            stage = pb.NodeStageVolume(
+                volume_id=info.volume_id,
+                publish_context=context,
+                staging_path=staging,
+                capability=capability,
+                secrets=volume.secrets,
+                volume_context=info.volume_context,
+            )
+            await _call(plugin, "Node/NodeStageVolume", stage, pb.Empty)
         readonly = volume.settings.spec.access_mode.sharing == "readonly"
-        publish = m.NodePublishVolume(
-            info.volume_id, context, staging, target, capability, readonly, volume.secrets, info.volume_context
+        publish = pb.NodePublishVolume(
+            volume_id=info.volume_id,
+            publish_context=context,
+            staging_path=staging,
+            target_path=target,
+            capability=capability,
+            readonly=readonly,
+            secrets=volume.secrets,
+            volume_context=info.volume_context,
         )
         await _in_thread(partial(_make_directories, plugin, PUBLISHED))
-        await _call(plugin, "Node/NodePublishVolume", publish, m.Empty)
+        await _call(plugin, "Node/NodePublishVolume", publish, pb.Empty)
         return await _in_thread(partial(_mounted, plugin, target))
 
     async def unmount(self, volume: CsiVolume) -> None:
         plugin, key = await self._plugins.find(volume.settings.driver, NODE), volume.info.volume_id
-        await _undo(plugin, "Node/NodeUnpublishVolume", m.VolumeAtPath(key, f"{PUBLISHED}/{volume.id}"))
+        await _undo(plugin, "Node/NodeUnpublishVolume", pb.VolumeAtPath(volume_id=key, path=f"{PUBLISHED}/{volume.id}"))
         if staging := await _staging_path(plugin, volume):
-            await _undo(plugin, "Node/NodeUnstageVolume", m.VolumeAtPath(key, staging))
+            await _undo(plugin, "Node/NodeUnstageVolume", pb.VolumeAtPath(volume_id=key, path=staging))
             with contextlib.suppress(PortError):  # The plugin may have removed it.
                 await _in_thread(partial(_remove_directory, plugin, staging))
 
@@ -144,32 +176,35 @@ async def _call(plugin: Plugin, method: str, request: Message, answer: type[M]) 
 
 async def _undo(plugin: Plugin, method: str, request: Message) -> None:
     try:
-        await _call(plugin, method, request, m.Empty)
+        await _call(plugin, method, request, pb.Empty)
     except PortError as error:
         if error.fault is not Fault.NOT_FOUND:
             raise
 
 
 async def _can(plugin: Plugin, method: str, capability: int) -> bool:
-    answer = await _call(plugin, method, m.Empty(), m.Capabilities)
-    return m.Capability(m.CapabilityType(capability)) in answer.capabilities
+    answer = await _call(plugin, method, pb.Empty(), pb.Capabilities)
+    return any(offered.kind.type == capability for offered in answer.capabilities)
 
 
 async def _staging_path(plugin: Plugin, volume: CsiVolume) -> str:
-    return f"{STAGED}/{volume.id}" if await _can(plugin, "Node/NodeGetCapabilities", m.STAGE_UNSTAGE_VOLUME) else ""
+    return f"{STAGED}/{volume.id}" if await _can(plugin, "Node/NodeGetCapabilities", STAGE_UNSTAGE_VOLUME) else ""
 
 
-def _capability(volume: CsiVolume) -> m.VolumeCapability:
+def _capability(volume: CsiVolume) -> pb.VolumeCapability:
     mode = volume.settings.spec.access_mode
     number = {
-        ("single", "readonly"): m.SINGLE_NODE_READER_ONLY,
-        ("multi", "readonly"): m.MULTI_NODE_READER_ONLY,
-        ("multi", "onewriter"): m.MULTI_NODE_SINGLE_WRITER,
-        ("multi", "all"): m.MULTI_NODE_MULTI_WRITER,
-    }.get((mode.scope, mode.sharing), m.SINGLE_NODE_WRITER)
+        ("single", "readonly"): SINGLE_NODE_READER_ONLY,
+        ("multi", "readonly"): MULTI_NODE_READER_ONLY,
+        ("multi", "onewriter"): MULTI_NODE_SINGLE_WRITER,
+        ("multi", "all"): MULTI_NODE_MULTI_WRITER,
+    }.get((mode.scope, mode.sharing), SINGLE_NODE_WRITER)
     if (mount := mode.mount_volume) is None:
-        return m.VolumeCapability(block=m.Empty(), access_mode=m.AccessMode(number))
-    return m.VolumeCapability(mount=m.MountVolume(mount.fs_type, mount.mount_flags), access_mode=m.AccessMode(number))
+        return pb.VolumeCapability(block=pb.Empty(), access_mode=pb.AccessMode(mode=number))
+    return pb.VolumeCapability(
+        mount=pb.MountVolume(fs_type=mount.fs_type, mount_flags=mount.mount_flags),
+        access_mode=pb.AccessMode(mode=number),
+    )
 
 
 async def _in_thread(work: Callable[[], T]) -> T:

@@ -1,0 +1,1 @@
+"""Remote procedure calls: protobuf messages, and the generated classes for them."""

@@ -1,0 +1,1 @@
+"""The messages of the protocols that the engine speaks. `make proto` generates the modules from the .proto files."""
