@@ -32,7 +32,7 @@ test-lowest: setup tools
 .PHONY: quick
 quick: setup
 	$(BIN)/python -m pytest -m "not root" tests/aggregates tests/planning tests/oci tests/build tests/projections \
-	  tests/api tests/log tests/replay tests/raft tests/peers tests/http2 tests/architecture
+	  tests/api tests/log tests/replay tests/raft tests/peers tests/http2 tests/fuzz tests/architecture
 
 # Long crash tests: 50 kills at random moments, 100 kills during transfers of images, 200 networks with 500 endpoints,
 # 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12. Then the kills again
@@ -48,6 +48,16 @@ crash: setup tools
 .PHONY: test-interpreter
 test-interpreter: setup tools
 	ISHMAEL_RUNNER=off $(BIN)/python -m pytest -n 3 --dist loadfile tests/linux tests/contracts tests/compat tests/crash
+
+# Coverage-guided fuzzers for the readers of foreign input (tests/README.md). One of them: make fuzz FUZZERS=tar.
+FUZZERS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
+FUZZ_SECONDS ?= 60
+.PHONY: fuzz
+fuzz: setup
+	$(BIN)/pip install -qq --disable-pip-version-check --require-hashes -r requirements-fuzz.lock
+	for target in $(FUZZERS); do \
+	  nice $(BIN)/python -m tests.fuzz $$target -max_total_time=$(FUZZ_SECONDS) || exit; \
+	done
 
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
