@@ -293,7 +293,7 @@ def _number(field: bytes) -> int:
 
 
 def _decimal(text: bytes) -> int:
-    if not text.isdigit() or len(text) > 20:
+    if not text.isdigit() or len(text) > 20 or int(text) > _INT64_MAX:
         raise TarError("archive/tar: invalid number in an extended header")
     return int(text)
 
@@ -387,6 +387,6 @@ def _checked_sparse(segments: list[tuple[int, int]], entry: Entry) -> list[tuple
         if size < 0 or offset < end or offset + size > entry.size:
             raise TarError("archive/tar: damaged sparse map")
         end = offset + size
-    if end > _INT64_MAX or entry.size > _INT64_MAX or sum(size for _, size in segments) > entry.data_size:
+    if entry.size < 0 or sum(size for _, size in segments) > entry.data_size:
         raise TarError("archive/tar: damaged sparse map")
     return segments
