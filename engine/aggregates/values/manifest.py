@@ -193,18 +193,18 @@ def parse_image_config(body: bytes) -> ImageConfig:
     history = document.get("history") or []
     try:
         return ImageConfig(
-            architecture=document.get("architecture") or "",
+            architecture=_text(document, "architecture"),
             os=system,
-            variant=document.get("variant") or "",
-            os_version=document.get("os.version") or "",
-            created=document.get("created") or "",
-            author=document.get("author") or "",
-            docker_version=document.get("docker_version") or "",
+            variant=_text(document, "variant"),
+            os_version=_text(document, "os.version"),
+            created=_text(document, "created"),
+            author=_text(document, "author"),
+            docker_version=_text(document, "docker_version"),
             config=_container_config(document.get("config")),
             diff_ids=diff_ids,
             history=msgspec.convert([_without_nulls(step) for step in history], type=tuple[HistoryEntry, ...]),
         )
-    except (msgspec.ValidationError, TypeError, AttributeError) as error:
+    except (msgspec.ValidationError, TypeError, AttributeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"invalid image configuration: {error}") from error
 
 
@@ -223,7 +223,7 @@ def _kind(document: Mapping[str, object], media_type: str) -> str:
             "support for Docker Image Format v1 and Docker Image manifest version 2, schema 1 has been removed: "
             "manifest schema 1 is not supported",
         )
-    said = document.get("mediaType") or media_type.partition(";")[0].strip()
+    said = _text(document, "mediaType") or media_type.partition(";")[0].strip()
     if said not in MANIFESTS and said not in INDEXES:
         said = OCI_INDEX if "manifests" in document else OCI_MANIFEST if "layers" in document else said
     if said not in MANIFESTS and said not in INDEXES:
@@ -270,6 +270,14 @@ def _json_object(body: bytes, what: str) -> dict[str, Any]:
     return document
 
 
+def _text(document: Mapping[str, object], name: str) -> str:
+    """Return a string field; "" if it is missing or null. Like Go's decoder, this refuses other types."""
+    value = document.get(name)
+    if value is not None and not isinstance(value, str):
+        raise Rejected(Reason.INVALID, f"invalid image document: {name:.100} is not a string")
+    return value or ""
+
+
 def _list(document: Mapping[str, object], name: str) -> Sequence[Any]:
     value = document.get(name)
     if value is None:
@@ -283,7 +291,7 @@ def _descriptor(raw: object) -> Descriptor:
     if not isinstance(raw, dict):
         raise Rejected(Reason.INVALID, "invalid manifest: a descriptor is missing")
     size = raw.get("size")
-    if not isinstance(size, int) or not 0 <= size <= INT64_MAX:
+    if type(size) is not int or not 0 <= size <= INT64_MAX:
         raise Rejected(Reason.INVALID, "invalid manifest: a descriptor has no size")
     media_type = raw.get("mediaType")
     return Descriptor(
@@ -297,12 +305,14 @@ def _entry(raw: Any) -> IndexEntry:
     platform = None
     if isinstance(said, dict) and said.get("architecture") and said.get("os"):
         platform = Platform(
-            os=str(said["os"]), architecture=str(said["architecture"]), variant=str(said.get("variant") or "")
+            os=_text(said, "os"), architecture=_text(said, "architecture"), variant=_text(said, "variant")
         )
     return IndexEntry(descriptor=descriptor, platform=platform, annotations=_strings(raw.get("annotations")))
 
 
 def _digest(raw: object) -> Digest:
+    if isinstance(raw, dict | list):
+        raise Rejected(Reason.INVALID, "invalid manifest: a digest is not a string")
     if not isinstance(raw, str) or not SHA256_DIGEST.fullmatch(raw):
         raise Rejected(Reason.INVALID, f"invalid manifest: unsupported digest {raw!r}")
     return Digest(raw)
@@ -322,4 +332,4 @@ def _time_ns(text: str) -> int:
 
 
 def _strings(raw: object) -> dict[str, str]:
-    return {str(name): str(value) for name, value in raw.items()} if isinstance(raw, dict) else {}
+    return {name: _text(raw, name) for name in raw} if isinstance(raw, dict) else {}

@@ -29,7 +29,7 @@ def decode_platform(text: str) -> Platform:
     """Parse the JSON form of all other requests: `{"os":"linux","architecture":"arm64"}`. Raises Rejected(INVALID)."""
     try:
         wanted = msgspec.json.decode(text, type=_PlatformParameter)
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"failed to parse platform: {error}") from error
     if not wanted.os or not wanted.architecture:
         raise Rejected(Reason.INVALID, "both OS and Architecture must be provided")
