@@ -81,7 +81,7 @@ class EventCodec:
                 time_ns, actor, correlation, causation, event = decoder.decode(state)
             else:
                 time_ns, actor, correlation, causation, event = self._lift(topic, state)
-        except (msgspec.MsgspecError, UnicodeDecodeError, TypeError, ValueError) as error:
+        except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
             raise LogError(f"a stored {topic!r} can not be read: {error}") from error
         return time_ns, Cause(actor=actor, correlation=correlation, causation=causation), event
 
@@ -91,7 +91,7 @@ class EventCodec:
         try:
             time_ns, actor, correlation, causation, payload = msgspec.msgpack.decode(state)
             cause = msgspec.convert({"actor": actor, "correlation": correlation, "causation": causation}, Cause)
-        except (msgspec.MsgspecError, UnicodeDecodeError, TypeError, ValueError) as error:
+        except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
             raise LogError(f"a stored {topic!r} can not be read: {error}") from error
         return time_ns, cause, payload
 

@@ -38,6 +38,8 @@ LEVEL = 12
 """zstd's level. On a log of containers, level 12 takes four times as long as level 3 and saves a third of the size."""
 
 _TRAILER = struct.Struct(">QI8s")
+_DAMAGE = (OSError, ValueError, IndexError, OverflowError, RecursionError, struct.error, msgspec.MsgspecError)
+"""What reading a damaged or forged file can raise."""
 T = TypeVar("T")
 
 Row = tuple[int, str, int, str, bytes]
@@ -151,7 +153,7 @@ class SegmentFile:
                     raise SegmentError(f"{path} does not end as a segment")
                 file.seek(offset)
                 self.index = msgspec.msgpack.decode(_decompressed(file.read(length), path, bytes_max), type=Index)
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
+        except _DAMAGE as error:
             raise SegmentError(f"{path} can not be read: {error}") from error
 
     def commits(self, place: BlockPlace, *, trusting: bool = False) -> list[Commit]:
@@ -191,7 +193,7 @@ class SegmentFile:
                 file.seek(place.offset)
                 data = _decompressed(file.read(place.length), self.path, self._bytes_max)
             yield msgspec.msgpack.decode(data, type=kind)
-        except (OSError, ValueError, IndexError, struct.error, msgspec.MsgspecError) as error:
+        except _DAMAGE as error:
             raise SegmentError(f"{self.path}: positions {place.first} to {place.last}: {error}") from error
 
     @staticmethod
