@@ -7,6 +7,7 @@ frontend/dockerfile/parser, whose sample files are rewritten in tests/build/dock
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 
 import msgspec
 
@@ -41,7 +42,7 @@ class Heredoc(msgspec.Struct, frozen=True, kw_only=True):
         return chomped(self.content) if self.is_chomped else self.content
 
 
-class Line(msgspec.Struct, frozen=True, kw_only=True):
+class Line(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """One instruction, with its continued lines joined. keyword: as written; original: the whole text; comments: those
     directly above it."""
 
@@ -54,8 +55,9 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     start: int = 0
     end: int = 0
 
-    @property
+    @cached_property
     def ranges(self) -> Ranges:
+        """Cached, because an instruction of many lines needs them for each of its arguments."""
         return lines(self.start, self.end)
 
 
