@@ -157,6 +157,7 @@ serve: setup
 	$(BIN)/ishmaeld
 
 docs: setup
+	$(BIN)/python -m scripts.reference.actions
 	$(BIN)/python -m scripts.reference.commands
 	$(BIN)/python -m scripts.reference.events
 	$(BIN)/python -m scripts.reference.lifecycles

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from engine.api.outline import outline
+from scripts.outline import outline
 
 app = outline()

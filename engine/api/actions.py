@@ -1,12 +1,14 @@
 """Names what a request does, as `object.verb`: for rules of authorization, refusals and metrics. Pure.
 
 The name follows from the route that the request matched, never from the text of its path. A new route has a name
-without an entry here.
+without an entry here, but it needs one in risks.py.
 """
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 PING = "system.ping"
 UNKNOWN = "system.unknown"
@@ -33,6 +35,31 @@ _IRREGULAR = {
     "GET plugins": "plugin.settings",
     "GET plugins/json": "plugin.settings",
 }
+
+
+class FurtherAction(NamedTuple):
+    """An action that some parameters of a route need in addition to the route's own."""
+
+    action: str
+    description: str
+    is_needed: Callable[[Mapping[str, str]], bool]
+
+
+_USUAL_PS_ARGUMENTS = ("", "-ef", "aux")
+FURTHER_ACTIONS = {
+    "image.pull": FurtherAction("image.import", "without `fromImage`", lambda query: not query.get("fromImage")),
+    "container.top": FurtherAction(
+        "container.top-options",
+        "with `ps_args` other than `-ef` and `aux`",
+        lambda query: query.get("ps_args", "") not in _USUAL_PS_ARGUMENTS,
+    ),
+}
+
+
+def further_action(action: str, query: Mapping[str, str]) -> str:
+    """Return the action that a request needs because of its parameters; "" if there is none."""
+    further = FURTHER_ACTIONS.get(action)
+    return further.action if further is not None and further.is_needed(query) else ""
 
 
 @functools.cache

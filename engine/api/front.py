@@ -61,12 +61,12 @@ def create_app(context: ApiContext) -> EngineApp:
     return app
 
 
-async def authorization(app: EngineApp, context: ApiContext, config: DaemonConfig) -> tuple[Middleware, ...]:
+async def authorization(context: ApiContext, config: DaemonConfig) -> tuple[Middleware, ...]:
     """Return the gate that a configuration asks for, if any. Raises ConfigError."""
     if config.authorization_rules is None and not config.authorization_plugins:
         return ()
     gate = Gate(context, config)
-    await gate.validate(app)
+    await gate.validate()
     return (gate,)
 
 

@@ -54,6 +54,11 @@ def denial(rules: Sequence[Rule], client: Client, action: str) -> str:
     return f"no rule allows {action}"
 
 
+def allows(rule: Rule, action: str) -> bool:
+    """Return whether a rule allows an action to the clients that it names."""
+    return _matches(rule.allow, action) and not _matches(rule.deny, action)
+
+
 def unmatched_patterns(rules: Iterable[Rule], actions: Sequence[str]) -> list[str]:
     """Return the patterns that match no action. A misspelled `deny` would allow what it is meant to deny."""
     patterns = (pattern for rule in rules for pattern in (*rule.allow, *rule.deny))

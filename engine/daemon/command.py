@@ -82,9 +82,8 @@ def _check_rules(config: DaemonConfig) -> None:
     """A start checks them when it has made its routes. Raises ConfigError."""
     if config.authorization_rules:
         from engine.api.authorization.gate import check_rules
-        from engine.api.outline import outline
 
-        check_rules(outline(), config.authorization_rules)
+        check_rules(config.authorization_rules)
 
 
 def configure_logging(config: DaemonConfig) -> None:

@@ -155,7 +155,7 @@ class Engine:
         await self._configure_nri()
         self.app = create_app(self._context)
         self._tracing = start_tracing(self.reactor_context, nursery, os.environ)
-        self.app.middleware = self._tracing + await authorization(self.app, self._context, self.config)
+        self.app.middleware = self._tracing + await authorization(self._context, self.config)
         self.metrics_app = cache(partial(self._begin_metrics, nursery, trio.current_time() - self._began))
 
     def _begin_metrics(self, nursery: trio.Nursery, recovery_s: float) -> EngineApp:
@@ -282,7 +282,7 @@ class Engine:
         """Apply the reloadable settings of a configuration, and record it (SYS-04). When the event is visible, all
         parts have the new values. If it cannot be recorded, nothing changes."""
         before, middleware = self.config, self.app.middleware
-        self.app.middleware = self._tracing + await authorization(self.app, self._context, read)
+        self.app.middleware = self._tracing + await authorization(self._context, read)
         self._take_up(reloaded(before, read))
         told = {**attributes(self.config), "name": self._drivers.host.facts().name}
         report = ReportReloaded(engine_id=self._context.engine_id, attributes=told)

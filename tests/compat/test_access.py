@@ -160,7 +160,7 @@ def test_rules_decide_by_user_group_and_certificate_and_denials_are_recorded(eng
     """WIN-26, API-14."""
     rules = [
         {"name": "careful", "certificates": ["ci"], "allow": ["container.*"], "deny": ["container.remove"]},
-        {"users": ["nobody"], "groups": ["4242"], "allow": ["*.list"]},
+        {"users": ["nobody"], "groups": ["4242"], "allow": ["*.list", "image.pull", "container.top"]},
     ]
     assert as_user(engine, 1234, [], "GET /containers/json") == 200
     with configured(engine, folder, {"authorization-rules": rules}):
@@ -171,6 +171,9 @@ def test_rules_decide_by_user_group_and_certificate_and_denials_are_recorded(eng
         assert "rule careful denies container.remove" in remote(engine, folder, "ci", "rm", "job").stderr
         assert "no rule allows container.list" in remote(engine, folder, "carol", "ps").stderr
         for request in ("GET /containers/job/json?at=now", "GET /containers/job/attach/ws", "POST /grpc", "GET /info"):
+            assert as_user(engine, 65534, [], request) == 403
+        assert as_user(engine, 65534, [], "GET /containers/job/top") == 409
+        for request in ("GET /containers/job/top?ps_args=axeww", "POST /images/create?fromSrc=http://127.0.0.1:1/"):
             assert as_user(engine, 65534, [], request) == 403
         misspelled = {"authorization-rules": [{"users": ["*"], "allow": ["*"], "deny": ["container.exek"]}]}
         assert "no action matches container.exek" in reload(engine, folder, misspelled)

@@ -7,33 +7,35 @@ from __future__ import annotations
 
 import functools
 import grp
-from collections.abc import AsyncIterator, Iterable
+import logging
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from quart import Response
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.refusal import Refusal
-from engine.api.actions import PING, action_of
+from engine.api.actions import PING, further_action
 from engine.api.authorization import plugins
 from engine.api.context import ApiContext
-from engine.api.http.app import EngineApp, Route
+from engine.api.http.app import Route
 from engine.api.http.hijack import HIJACKED
 from engine.api.http.peer import Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.operations.refusals import Refusals
 from engine.api.params import cause_of
+from engine.api.risks import RISKS, warnings_of
 from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.ports.plugins import AUTHORIZATION
 from engine.errors import PortError
 
+logger = logging.getLogger("ishmael.authorization")
 
-def check_rules(app: EngineApp, rules: Iterable[Rule]) -> None:
+
+def check_rules(rules: Sequence[Rule]) -> None:
     """Raises ConfigError if a rule names no action of this API."""
-    routes = [(method, rule.rule) for rule in app.url_map.iter_rules() for method in rule.methods or ()]
-    actions = [action_of(method, route) for method, route in routes if method != "OPTIONS"]
-    if unmatched := unmatched_patterns(rules, actions):
+    if unmatched := unmatched_patterns(rules, list(RISKS)):
         raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(unmatched)}")
 
 
@@ -46,9 +48,11 @@ class Gate:
         self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
         self._refusals = Refusals(context)
 
-    async def validate(self, app: EngineApp) -> None:
-        """Raises ConfigError if a rule names no action of this API, or if a plugin does not answer."""
-        check_rules(app, self._rules or ())
+    async def validate(self) -> None:
+        """Warn of risky rules. Raises ConfigError if a rule names no action, or if a plugin does not answer."""
+        check_rules(self._rules or ())
+        for warning in warnings_of(self._rules or ()):
+            logger.warning("%s", warning)
         for name in self._plugins:
             try:
                 await self._context.ports.plugins.find(name, AUTHORIZATION, patient=True)
@@ -80,7 +84,11 @@ class Gate:
         peer = request.peer
         if self._rules is None or peer.uid == 0 or request.action == PING:
             return
-        if why := denial(self._rules, _client(peer), request.action):
+        client = _client(peer)
+        why = denial(self._rules, client, request.action)
+        if not why and (further := further_action(request.action, request.args)):
+            why = denial(self._rules, client, further)
+        if why:
             raise Rejected(Reason.FORBIDDEN, f"authorization denied: {why}")
 
     @asynccontextmanager

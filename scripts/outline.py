@@ -1,4 +1,4 @@
-"""The API's routes without an engine behind them: for lists of routes, and to check a configuration before a start."""
+"""The API's routes without an engine behind them: for lists of routes."""
 
 from __future__ import annotations
 
