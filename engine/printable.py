@@ -10,7 +10,6 @@ from __future__ import annotations
 import datetime
 import json
 import logging
-from collections.abc import Mapping
 from typing import Any
 
 from engine.aggregates.values import regexp
@@ -49,12 +48,6 @@ def without_password(url: str) -> str:
 def is_secret(key: str) -> bool:
     """Whether an option with this name has a secret value (`splunk-token`)."""
     return _SECRET_KEY.search(key) is not None
-
-
-def split_secrets(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the options that may be stored in the clear, and the others: also URLs with a password."""
-    secret = {key: value for key, value in options.items() if is_secret(key) or "@" in value.partition("://")[2]}
-    return {key: value for key, value in options.items() if key not in secret}, secret
 
 
 class LineFormatter(logging.Formatter):

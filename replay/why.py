@@ -22,6 +22,7 @@ from replay.host_news import Log, host_news
 from replay.last_output import last_output
 from replay.local_time import LocalTime, duration
 from replay.people import as_sentences, process_of
+from replay.probe_output import with_probe_output
 from replay.recent_changes import Change, recent_changes
 from replay.runs import Past, asked_to_end, past_of
 from replay.start_errors import stripped
@@ -57,7 +58,7 @@ class Story(msgspec.Struct, frozen=True, kw_only=True):
 
 def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, *, log_end: int = 0) -> Story:
     """Explain a container. data_root: the directory with its output. log_end: see Wording."""
-    past = past_of(list(log.history(stream)))
+    past = past_of(with_probe_output(log.history(stream), data_root))
     name = past.state.name or short(past.state.container_id)
 
     named = partial(network_name, log)

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
 from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.values.sealed import Decrypt, EncryptedValue
+from engine.aggregates.values.volume_secrets import VolumeSecrets
 
 NAME_BYTES_MAX = 255
 """The limit of a directory's name. For longer names mkdir fails, and Docker answers 500."""
@@ -36,6 +38,7 @@ class CreateVolume(VolumeCommand, frozen=True, kw_only=True):
     labels: Mapping[str, str]
     anonymous: bool
     mount_options: Mapping[str, str] | None = None
+    secrets: EncryptedValue | None = None
 
 
 class ReferenceVolume(VolumeCommand, frozen=True, kw_only=True):
@@ -69,6 +72,7 @@ class VolumeCreated(Event, frozen=True, kw_only=True):
     labels: Mapping[str, str] = {}
     anonymous: bool = False
     mount_options: Mapping[str, str] | None = None
+    secrets: EncryptedValue | None = None
 
 
 class VolumeReferenced(Event, frozen=True, kw_only=True):
@@ -118,7 +122,8 @@ TRANSITIONS: dict[tuple[VolumeStatus, type[Event]], tuple[VolumeStatus, str]] = 
 
 class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a removed volume is ABSENT again, so the name can be reused. options: as the user gave them.
-    mount_options: what they are to the driver local, of a volume of another driver."""
+    mount_options: what they are to the driver local, of a volume of another driver. secrets: both of them in full, if
+    they have placeholders (values/volume_secrets.py)."""
 
     name: VolumeName
     status: VolumeStatus = VolumeStatus.ABSENT
@@ -130,11 +135,19 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     references: frozenset[ContainerID] = frozenset()
     remove_error: str = ""
     mount_options: Mapping[str, str] | None = None
+    secrets: EncryptedValue | None = None
 
     @property
     def local_options(self) -> Mapping[str, str]:
         """What the port Volumes is to do about it."""
         return self.options if self.mount_options is None else self.mount_options
+
+    def opened(self, decrypt: Decrypt) -> VolumeState:
+        """Return the state with its secret options. It must not enter the log."""
+        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+            return self
+        secrets = msgspec.json.decode(plain, type=VolumeSecrets)
+        return replace(self, options=secrets.options, mount_options=secrets.mount_options)
 
 
 def initial(key: str) -> VolumeState:
@@ -156,6 +169,7 @@ def evolve(state: VolumeState, event: VolumeEvent) -> VolumeState:
                 labels=event.labels,
                 anonymous=event.anonymous,
                 mount_options=event.mount_options,
+                secrets=event.secrets,
             )
         case VolumeReferenced():
             return replace(state, references=state.references | {event.container_id})
@@ -224,6 +238,7 @@ def _create(state: VolumeState, command: CreateVolume) -> tuple[Event, ...]:
             labels=command.labels,
             anonymous=command.anonymous,
             mount_options=command.mount_options,
+            secrets=command.secrets,
         ),
     )
 

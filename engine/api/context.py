@@ -25,7 +25,7 @@ from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.aggregates.values.commit import CommitRequest
 from engine.aggregates.values.config import ContainerConfig, EndpointConfig, HostConfig
 from engine.aggregates.values.drift import Outcome
-from engine.aggregates.values.health import HealthResult
+from engine.aggregates.values.health import Health
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.manifest import ImageConfig
 from engine.aggregates.values.platform import Platform
@@ -393,7 +393,7 @@ class ApiContext:
     nri: ContainerAdjuster | None = None
     """None until a configuration enables NRI."""
     plugin_logs: PluginLogs | None = None
-    recent_health: Callable[[ContainerState], Sequence[HealthResult]] = lambda state: state.health.log
+    recent_health: Callable[[ContainerState], Health] = lambda state: state.health
     """The last probes of a container, including those that changed nothing."""
     host_routes: Callable[[], Sequence[str]] = tuple
     """The destinations of the host's routes when the engine started, which new networks must not overlap."""

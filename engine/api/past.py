@@ -83,7 +83,7 @@ class Past:
             swarm=None,
             clock=_Stopped(time_ns),
             vault=cast(Any, _Forgiving(self._context.vault)),
-            recent_health=lambda state: state.health.log,
+            recent_health=lambda state: state.health,
         )
 
 
@@ -101,6 +101,7 @@ class _Forgiving:
 
     def __init__(self, vault: Any) -> None:
         self._vault = vault
+        self.open_if_possible = vault.open_if_possible
 
     def open(self, sealed: EncryptedValue) -> bytes:
         try:

@@ -19,16 +19,14 @@ from typing import Any
 import msgspec
 import trio
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
+from engine.eventlog.encryption import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
 from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 
-KEY_BYTES = 32
-NONCE_BYTES = 12
 CACHED_KEYS_MAX = 4096
 STOCK = 32
 """How many keys of future containers are written together."""
@@ -74,8 +72,7 @@ class Vault:
         PortError if a new key cannot be stored."""
         while (key := self._key(owner)) is None:
             await self._make_keys(owner)
-        nonce = self._entropy.token(NONCE_BYTES)
-        return EncryptedValue(owner=owner, box=nonce + AESGCM(key).encrypt(nonce, value, owner.encode()))
+        return encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
 
     async def new_container_id(self) -> ContainerID:
         """Return a random id whose key is on disk already, so that most creations need no write here. The caller erases
@@ -106,11 +103,14 @@ class Vault:
         key = self._key(sealed.owner)
         if key is None:
             raise PortError("open a sealed value", f"the key of {sealed.owner} is erased", fault=Fault.NOT_FOUND)
-        nonce, text = sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:]
         try:
-            return AESGCM(key).decrypt(nonce, text, sealed.owner.encode())
+            return decrypt(key, sealed)
         except (InvalidTag, ValueError) as error:
             raise PortError("open a sealed value", f"a sealed value of {sealed.owner} is damaged") from error
+
+    def open_if_possible(self, sealed: EncryptedValue) -> bytes | None:
+        """Like `open`, but return None if the key was erased or lost. For values that are only displayed."""
+        return None if self._key(sealed.owner) is None else self.open(sealed)
 
     async def erase(self, *owners: str) -> None:
         """Destroy the owners' keys, also in the file. Idempotent; concurrent callers share one write."""

@@ -19,6 +19,7 @@ from engine.aggregates.values.health import HealthStatus
 from engine.aggregates.values.service import Amounts
 from replay.failures import FAILURES_MAX, Failure
 from replay.log_end import end_of
+from replay.probe_output import with_probe_output
 from replay.swarm.objects import state_of, tasks_made
 from replay.swarm.why import SwarmStories
 from replay.to_plain import human_size
@@ -81,10 +82,11 @@ class TaskStories:
     def _last_probe(self, state: TaskState) -> str:
         """Return the result of the probe that made a task's container unhealthy; "" if there is none in the logs."""
         log = self._swarm.own_logs.get(state.node_id)
-        events = [one.event for one in log.history(f"container:{task.container_of(state.id)}")] if log else []
+        stream = f"container:{task.container_of(state.id)}"
+        events = [one.event for one in with_probe_output(log.history(stream), log.path.parent)] if log else []
         for event in reversed(events):
             if isinstance(event, ContainerHealthReported) and event.status is HealthStatus.UNHEALTHY:
-                return f"exit code {event.last.exit_code}: {event.last.output.strip()}"
+                return f"exit code {event.last.exit_code}: {event.last.output.strip()}".removesuffix(": ")
         return ""
 
     def _requirements(self, state: TaskState) -> str:

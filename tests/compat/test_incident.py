@@ -63,7 +63,7 @@ def test_an_incident_is_explained_with_who_and_when(engine: Engine, tmp_path: Pa
     ), story["verdict"]
     before = [change["what"] for change in story["before"]]
     assert [change for change in before if change.endswith("disconnected it from network shop")], before
-    assert "its health check failed: 'db is gone'" in before
+    assert any(change.startswith("its health check failed") for change in before)  # its output is erased with it
     assert len(engine.replay("why", "web").stdout.splitlines()) <= 12
 
     assert "web failed at " in engine.replay("why").stdout, "who does not know what to ask about learns it"

@@ -34,6 +34,7 @@ from engine.drivers.ports.registry import Credentials, RemoteManifest, SearchRes
 from engine.entropy import SystemEntropy
 from engine.errors import Fault, PortError
 from engine.eventlog.application import Application
+from engine.eventlog.vault import Vault
 from engine.projections.containers import Containers
 from engine.projections.events_feed import EventsFeed
 from engine.projections.execs import Execs
@@ -329,11 +330,11 @@ async def running_engine(
         build_trees=storage.build_trees,
         repositories=None,
     )
-    async with application.running():
+    async with application.running(), Vault(data_root / "keys.db", SystemEntropy()).running() as vault:
         reactor_context = ReactorContext(
             application=application,
             views=views,
-            vault=mock.sentinel.vault,
+            vault=vault,
             clock=SystemClock(),
             entropy=SystemEntropy(),
             ports=ports,
@@ -354,6 +355,7 @@ async def running_engine(
                 config=config,
                 images=service,
                 facts=RuleFacts(cpus=frozenset({0})),
+                vault=vault,
                 ephemeral=None,
                 sizes=Sizes(ports.rootfs, ports.volumes, ports.layers, views, nursery),
                 host_routes=lambda: ("172.18.0.0/16",),

@@ -40,6 +40,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     config: ContainerConfig
     env: EncryptedValue | None
     log_secrets: EncryptedValue | None = None
+    mount_secrets: EncryptedValue | None = None
     host: HostConfig
     networks: tuple[NetworkAttachment, ...]
     mounts: tuple[MountPoint, ...]

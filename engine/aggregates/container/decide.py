@@ -115,6 +115,7 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
             config=command.config,
             env=command.env,
             log_secrets=command.log_secrets,
+            mount_secrets=command.mount_secrets,
             host=command.host,
             networks=command.networks,
             mounts=command.mounts,

@@ -29,6 +29,7 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     config: ContainerConfig
     env: EncryptedValue | None = None
     log_secrets: EncryptedValue | None = None
+    mount_secrets: EncryptedValue | None = None
     host: HostConfig
     networks: tuple[NetworkAttachment, ...] = ()
     mounts: tuple[MountPoint, ...] = ()

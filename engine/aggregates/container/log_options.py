@@ -253,3 +253,13 @@ DRIVERS: Mapping[str, LogDriver] = {
     each.name: each for each in (AWSLOGS, FLUENTD, GCPLOGS, GELF, JOURNALD, JSON_FILE, LOCAL, SPLUNK, SYSLOG)
 }
 """Docker's own drivers except `none`. Rules and `replay` use this table when no logs are written."""
+_SECRET_OPTIONS = {"splunk-token", "awslogs-credentials-endpoint"}
+PUBLIC_OPTIONS = COMMON.union(BUILT_IN, *(driver.options for driver in DRIVERS.values())) - _SECRET_OPTIONS
+
+
+def split_secrets(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the options that may be stored in the clear, and the others: those of plugins, and URLs with a user."""
+    secret = {
+        name: value for name, value in options.items() if name not in PUBLIC_OPTIONS or "@" in value.partition("://")[2]
+    }
+    return {name: value for name, value in options.items() if name not in secret}, secret

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import assert_never
 
 import msgspec
@@ -17,8 +17,9 @@ from engine.aggregates.values.health import Health, HealthStatus
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
 from engine.aggregates.values.links import Link
 from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.sealed import Decrypt, EncryptedValue
 from engine.aggregates.values.selinux import SecurityLabels
+from engine.aggregates.values.volume_secrets import joined_mounts
 
 HEALTH_LOG_LENGTH = 5
 STOP_TIMEOUT_MAX_S = 1_000_000_000
@@ -40,12 +41,19 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
         return max(0, min(self.deadline - now_ns, self.deadline - self.at))
 
 
-def with_log_secrets(state: ContainerState, decrypt: Callable[[EncryptedValue], bytes]) -> ContainerState:
+def with_log_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
     """Return the state with all options of its log driver. It must not enter the log."""
-    if state.log_secrets is None:
+    if state.log_secrets is None or (plain := decrypt(state.log_secrets)) is None:
         return state
-    log, secrets = state.host.log_config, msgspec.json.decode(decrypt(state.log_secrets), type=dict[str, str])
+    log, secrets = state.host.log_config, msgspec.json.decode(plain, type=dict[str, str])
     return replace(state, host=replace(state.host, log_config=replace(log, config={**(log.config or {}), **secrets})))
+
+
+def with_mount_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
+    """Return the state with all options of the volumes in `host.mounts`. It must not enter the log."""
+    if state.mount_secrets is None or (plain := decrypt(state.mount_secrets)) is None:
+        return state
+    return replace(state, host=replace(state.host, mounts=joined_mounts(state.host.mounts or (), plain)))
 
 
 def stop_deadline(now_ns: int, timeout_s: int) -> int:
@@ -75,6 +83,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     config: ContainerConfig = ContainerConfig()
     env: EncryptedValue | None = None
     log_secrets: EncryptedValue | None = None
+    mount_secrets: EncryptedValue | None = None
     """The secret options of the log driver, a JSON object."""
     host: HostConfig = HostConfig()
     networks: tuple[NetworkAttachment, ...] = ()
@@ -299,6 +308,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         config=event.config,
         env=event.env,
         log_secrets=event.log_secrets,
+        mount_secrets=event.mount_secrets,
         host=event.host,
         networks=event.networks,
         mounts=event.mounts,

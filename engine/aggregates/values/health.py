@@ -6,6 +6,8 @@ import enum
 
 import msgspec
 
+from engine.aggregates.values.sealed import Decrypt, EncryptedValue
+
 
 class HealthStatus(enum.Enum):
     NONE = "none"
@@ -14,13 +16,21 @@ class HealthStatus(enum.Enum):
     UNHEALTHY = "unhealthy"
 
 
-class HealthResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One probe: times in ns, exit_code -1 for a timeout, output at most 4096 bytes."""
+class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One probe: times in ns, exit_code -1 for a timeout, output at most 4096 bytes. In the log, the output is empty
+    and `encrypted_output` has it."""
 
     started_at: int
     finished_at: int
     exit_code: int
     output: str
+    encrypted_output: EncryptedValue | None = None
+
+    def opened(self, decrypt: Decrypt) -> HealthResult:
+        """Return the result with its output in the clear. It must not enter the log."""
+        if self.encrypted_output is None or (output := decrypt(self.encrypted_output)) is None:
+            return self
+        return msgspec.structs.replace(self, output=output.decode(), encrypted_output=None)
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):

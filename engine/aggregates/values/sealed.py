@@ -7,6 +7,8 @@ valid.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 
@@ -16,3 +18,7 @@ class EncryptedValue(msgspec.Struct, frozen=True, kw_only=True):
 
     owner: str
     box: bytes
+
+
+Decrypt = Callable[[EncryptedValue], bytes | None]
+"""Returns a value in the clear. If its key is gone, it raises an error, or returns None to keep the placeholders."""

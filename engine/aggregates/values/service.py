@@ -17,6 +17,7 @@ from engine.aggregates.values.cluster import SECOND_NS
 from engine.aggregates.values.config import DriverConfig, HealthConfig, Mount, Ulimit, Value
 from engine.aggregates.values.reference import parse
 from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.volume_secrets import joined_mounts
 
 ServiceID = NewType("ServiceID", str)
 TaskID = NewType("TaskID", str)
@@ -399,12 +400,14 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A spec as the log has it. env: the environment, a JSON list. Revisions of a service with equal environments share
     one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry. log_secrets:
-    the secret options of the log driver, a JSON object, shared like `env`."""
+    the secret options of the log driver, a JSON object, shared like `env`. mount_secrets: the same for the
+    options of volumes (volume_secrets.py)."""
 
     spec: ServiceSpec
     env: EncryptedValue | None = None
     auth: EncryptedValue | None = None
     log_secrets: EncryptedValue | None = None
+    mount_secrets: EncryptedValue | None = None
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ServiceSpec:
         """Return the spec with its environment and its secret options."""
@@ -414,6 +417,9 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.log_secrets is not None:
             secrets = msgspec.json.decode(decrypt(self.log_secrets), type=dict[str, str])
             spec = spec.with_log_options({**spec.log_options, **secrets})
+        if self.mount_secrets is not None:
+            mounts = joined_mounts(spec.container.mounts, decrypt(self.mount_secrets))
+            spec = spec.with_container(replace(spec.container, mounts=mounts))
         return spec
 
 

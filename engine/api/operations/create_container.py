@@ -6,7 +6,7 @@ Owns the order of these steps. planning/containers.py makes the plan without I/O
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.log_options import split_secrets
 from engine.aggregates.container.merge import merge
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.image import ImageState
@@ -25,10 +26,12 @@ from engine.aggregates.values.ids import ContainerID, VolumeName, short
 from engine.aggregates.values.mounts import MountPoint
 from engine.aggregates.values.platform import fallbacks
 from engine.aggregates.values.platform import parse as parse_platform
+from engine.aggregates.values.volume_secrets import masked, split_mounts
+from engine.aggregates.volume import CreateVolume
 from engine.api.context import ApiContext
 from engine.api.creation_networks import networks_as_meant
 from engine.api.http.versions import API_VERSION_MAX
-from engine.api.operations import create_versions, plugin_drivers
+from engine.api.operations import create_versions, plugin_drivers, volume_secrets
 from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
@@ -36,7 +39,6 @@ from engine.errors import PortError
 from engine.planning import random_names, transactions
 from engine.planning.containers import NewContainers, Plan, Request, checked_name, volumes_of
 from engine.planning.volumes import mount_options
-from engine.printable import split_secrets
 
 PLATFORM_SINCE = (1, 41)
 
@@ -72,6 +74,8 @@ class Creation:
             refusal = Refusal(action=CREATE_CONTAINER, subject=subject, image=body.image, message=error.message)
             secrets = [entry.partition("=")[2] for entry in body.env or ()]
             secrets += split_secrets(body.host_config.log_config.config or {})[1].values()
+            mount_options = split_mounts(body.host_config.mounts or ())[1].values()
+            secrets += [part for options in mount_options for value in options.values() for part in value.split(",")]
             await self._refusals.record(refusal, cause, secrets)
             raise
 
@@ -217,11 +221,28 @@ class NewContainer:
         return image
 
     async def _append(self, command: CreateContainer, cause: Cause) -> None:
-        """Append the container with its name and volumes as one transaction. If a generated name is taken, try another
-        one."""
+        """Create the container's volumes in their plugins, and append all without the volumes' secrets."""
         volumes = volumes_of(command, self._facts.volume_drivers)
         for volume in volumes:
             await plugin_drivers.create(self._context, volume)
+        command = await self._without_mount_secrets(command)
+        async with volume_secrets.encrypted(self._context, volumes) as safe_volumes:
+            await self._execute(command, safe_volumes, cause)
+
+    async def _without_mount_secrets(self, command: CreateContainer) -> CreateContainer:
+        mounts, secrets = split_mounts(command.host.mounts or ())
+        if not secrets:
+            return command
+        sealed = await self._context.vault.seal(f"container:{command.container_id}", msgspec.json.encode(secrets))
+        points = tuple(
+            replace(point, volume_options=point.volume_options and masked(point.volume_options))
+            for point in command.mounts
+        )
+        return replace(command, host=replace(command.host, mounts=mounts), mounts=points, mount_secrets=sealed)
+
+    async def _execute(self, command: CreateContainer, volumes: Sequence[CreateVolume], cause: Cause) -> None:
+        """Append the container with its name and volumes as one transaction. If a generated name is taken, try another
+        one."""
         attempts = 1 if command.name else random_names.ATTEMPTS
         for attempt in range(attempts + 1):
             name = command.name

@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.cluster_catalog import SERVICE
+from engine.aggregates.container.log_options import split_secrets
 from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
@@ -19,6 +20,7 @@ from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.reference import parse
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.aggregates.values.service import Revision, ServiceID, ServiceSpec
+from engine.aggregates.values.volume_secrets import split_mounts
 from engine.api.context import ApiContext, SwarmManager
 from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
@@ -32,7 +34,6 @@ from engine.planning.services.draft import Freshness
 from engine.planning.services.networks import NODE_NETWORKS
 from engine.planning.services.references import resolved_spec
 from engine.planning.services.specs import checked_spec
-from engine.printable import split_secrets
 
 DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)})
 PLANNED_S = 1.0
@@ -179,17 +180,24 @@ class ServiceOperations:
 
     def _sealed(self, spec: ServiceSpec, request: EngineRequest, earlier: Iterable[Revision] = ()) -> Revision:
         manager, credentials = self._manager, forgiven_credentials(request)
-        known = {manager.open(value): value for each in earlier for value in (each.env, each.log_secrets) if value}
+        values = (
+            value for revision in earlier for value in (revision.env, revision.log_secrets, revision.mount_secrets)
+        )
+        known = {manager.open(value): value for value in values if value}
 
         def sealed(value: object) -> EncryptedValue | None:
             plain = msgspec.json.encode(value, order="sorted")
             return (known.get(plain) or manager.seal(plain)) if value else None
 
         public, secret = split_secrets(spec.log_options)
+        mounts, mount_secrets = split_mounts(spec.container.mounts)
+        if mount_secrets:
+            spec = spec.with_container(replace(spec.container, mounts=mounts))
         return Revision(
             spec=(spec.with_log_options(public) if secret else spec).with_env(()),
             env=sealed(spec.env),
             log_secrets=sealed(secret),
+            mount_secrets=sealed({str(index): options for index, options in mount_secrets.items()}),
             auth=manager.seal(msgspec.msgpack.encode(credentials)) if credentials and credentials.secret else None,
         )
 

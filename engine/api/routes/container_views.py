@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from msgspec.json import encode as json_encode
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from engine.aggregates.container.state import ContainerState, with_log_secrets
+from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
 from engine.api.context import ApiContext
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON, json_response
@@ -83,10 +84,12 @@ class _Reads:
 
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
+        decrypt = context.vault.open_if_possible
+        state = replace(state, health=context.recent_health(state))
         return shapes.inspection(
-            with_log_secrets(state, context.vault.open),
+            with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
             env=open_strings(context.vault, state.env),
-            probes=context.recent_health(state),
+            probes=[result.opened(decrypt) for result in state.health.log],
             networks=context.views.networks,
             exec_ids=[exec_.exec_id for exec_ in context.views.execs.of(state.container_id) if exec_.pid],
             folder=context.ports.folders.path(state.container_id),

@@ -128,9 +128,10 @@ class DiskUsage:
 
     async def volumes(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
         measured = await self._context.sizes.volumes()
-        root = self._context.config.data_root
+        root, decrypt = self._context.config.data_root, self._context.vault.open_if_possible
         items = [
-            volume_shapes.volume(state, volume_shapes.mountpoint(root, state.name), size) for state, size in measured
+            volume_shapes.volume(state.opened(decrypt), volume_shapes.mountpoint(root, state.name), size)
+            for state, size in measured
         ]
         usage = {
             "ActiveCount": sum(bool(state.references) for state, _ in measured),

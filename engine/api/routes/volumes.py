@@ -19,7 +19,7 @@ from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
-from engine.api.operations import plugin_drivers
+from engine.api.operations import plugin_drivers, volume_secrets
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, record_prune
 from engine.api.params import Query, cause_of
 from engine.api.routes.swarm import current, version_of
@@ -106,6 +106,7 @@ class VolumeRoutes:
         self._context = context
 
     def shown(self, state: VolumeState) -> dict[str, object]:
+        state = state.opened(self._context.vault.open_if_possible)
         return shapes.volume(state, shapes.mountpoint(self._context.config.data_root, state.name))
 
     def find(self, name: str) -> VolumeState:
@@ -158,7 +159,8 @@ class VolumeRoutes:
             mount_options=mount_options(driver, options, facts.volume_drivers),
         )
         await plugin_drivers.create(self._context, command)
-        await self._context.application.execute(command, cause=cause)
+        async with volume_secrets.encrypted(self._context, [command]) as commands:
+            await self._context.application.execute(*commands, cause=cause)
         state = self.find(name)
         gone = partial(self._context.views.volumes.is_gone, name)
         await self._context.ports.volumes.create(VolumeName(name), state.local_options, unless=gone)

@@ -67,6 +67,7 @@ def _task_settings(revision: Revision) -> object:
         replace(spec.task_template, placement=replace(spec.placement, constraints=())),
         revision.env,
         revision.log_secrets,
+        revision.mount_secrets,
         spec.endpoint.ports,
     )
 

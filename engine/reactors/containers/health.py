@@ -11,10 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.commands import ReportHealth
@@ -110,10 +112,10 @@ class HealthReactor:
         self._waiting: dict[str, trio.Event] = {}
         self._recent: dict[ContainerID, deque[HealthResult]] = {}
 
-    def recent(self, state: ContainerState) -> tuple[HealthResult, ...]:
-        """Return the last five results of the current run, including unrecorded ones, oldest first."""
+    def recent(self, state: ContainerState) -> Health:
+        """Return the health with the last five results of the current run, including unrecorded ones."""
         kept = self._recent.get(state.container_id)
-        return tuple(kept) if kept else state.health.log
+        return replace(state.health, log=tuple(kept)) if kept else state.health
 
     def ended(self, exited: Exit) -> None:
         """Handle the exit of a probe's process."""
@@ -191,9 +193,17 @@ class HealthReactor:
             at=result.finished_at,
             status=status,
             failing_streak=streak,
-            last=result,
+            last=await self._encrypted(state.container_id, result),
         )
         await self._context.report_with_retry(NAME, f"health:{state.container_id}:{state.run}", report)
+
+    async def _encrypted(self, container_id: ContainerID, result: HealthResult) -> HealthResult:
+        """Return a result that may enter the log. Probes print connection strings and whole pages."""
+        sealed = None
+        if result.output:
+            with suppress(PortError):  # on a full disk, the status matters more than the output
+                sealed = await self._context.vault.seal(CONTAINER.stream(container_id), result.output.encode())
+        return replace(result, output="", encrypted_output=sealed)
 
     async def _run_probe(self, state: ContainerState, timeout_s: float) -> HealthResult:
         started_at = self._context.clock.now_ns()

@@ -1,7 +1,7 @@
-"""Erases the keys of removed containers, which makes their encrypted values in the log unreadable.
+"""Erases the keys of removed containers and volumes, which makes their encrypted values in the log unreadable.
 
 Nothing waits for an erasure, and each needs a synced write of the key store, so they are collected for a second. If a
-crash prevents one, the next start finds it: a key without a container.
+crash prevents one, the next start finds it: a key without an owner.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import trio
 
 from engine.aggregates.container.events import ContainerRemoved
 from engine.aggregates.decider import Recorded
+from engine.aggregates.volume import VolumeCreated, VolumeRemoved
 from engine.bulkhead import run_forever
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext, follow_log
@@ -28,20 +29,43 @@ class KeyReactor:
         self._context = context
         self._doomed: set[str] = set()
         self._more = trio.Event()
+        self._volume_owners: dict[str, str] = {}
+        """The owner of the key of each volume that has one."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
         living = {f"container:{state.container_id}" for state in self._context.views.containers}
+        self._volume_owners = {
+            state.name: state.secrets.owner for state in self._context.views.volumes if state.secrets
+        }
+        living |= set(self._volume_owners.values())
         self._doomed |= {owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")} - living
         if self._doomed:
             self._more.set()
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "key erasures", self._erase_forever)
             task_status.started()
-            await follow_log(self._context, "keys", after, ContainerRemoved.NAME, handle=self._doom)
+            topics = (ContainerRemoved.NAME, VolumeCreated.NAME, VolumeRemoved.NAME)
+            await follow_log(self._context, "keys", after, *topics, handle=self._handle)
 
-    def _doom(self, removed: Recorded) -> None:
-        self._doomed.add(removed.stream)
+    def _handle(self, recorded: Recorded) -> None:
+        match recorded.event:
+            case ContainerRemoved():
+                self._doom(recorded.stream)
+            case VolumeCreated(secrets=secrets) if secrets is not None:
+                self._volume_owners[recorded.key] = secrets.owner
+            case VolumeRemoved() if recorded.key in self._volume_owners:
+                # At the start, the owners may be newer than the event, and be those of the name's next volume.
+                volume = self._context.views.volumes.get(recorded.key)
+                if (
+                    volume is None
+                    or volume.secrets is None
+                    or volume.secrets.owner != self._volume_owners[recorded.key]
+                ):
+                    self._doom(self._volume_owners.pop(recorded.key))
+
+    def _doom(self, owner: str) -> None:
+        self._doomed.add(owner)
         self._more.set()
 
     async def _erase_forever(self) -> None:

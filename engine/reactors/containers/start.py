@@ -332,7 +332,7 @@ class Starts:
             if point.type == "volume":
                 name = VolumeName(point.name)
                 volume = self._context.views.volumes.get(name)
-                options = volume.local_options if volume is not None else {}
+                options = volume.opened(self._context.vault.open).local_options if volume is not None else {}
                 await self._volumes.mount(name, options)
             elif point.type == "bind":
                 await self._paths.ensure(point.source, create=point.create_source)

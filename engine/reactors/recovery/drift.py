@@ -217,7 +217,11 @@ class Drift:
             leases=tuple((state.network_id, owner) for state in views.networks for owner in state.endpoints),
             port_leases=tuple(ContainerID(owner) for owner in held),
             containers=holders,
-            volumes={state.name: state.local_options for state in views.volumes if state.status is VolumeStatus.READY},
+            volumes={
+                state.name: state.opened(self._context.vault.open_if_possible).local_options
+                for state in views.volumes
+                if state.status is VolumeStatus.READY
+            },
             mounted=frozenset(
                 VolumeName(point.name)
                 for state in views.containers

@@ -37,6 +37,7 @@ from engine.drivers.linux.volume.options import (
 )
 from engine.drivers.ports.volume import Fill
 from engine.errors import Fault, PortError
+from engine.printable import without_password
 
 _ROOT_MODE = 0o701
 _DATA_MODE = 0o755
@@ -275,7 +276,8 @@ def mount_once(request: MountRequest, target: str) -> None:
         with contextlib.suppress(OSError):
             kernel.umount(target)
         words = (error.strerror or str(error)).lower()
-        message = f"failed to mount local volume: mount {request.device}:{target}, flags: {request.flags:#x}: {words}"
+        device = without_password(request.device)  # the message enters the log
+        message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {words}"
         raise PortError("mount volume", message, errno=error.errno or 0) from error
 
 

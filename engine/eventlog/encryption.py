@@ -1,0 +1,18 @@
+"""The format of an encrypted value: AES-256-GCM, with the owner as associated data. vault.py has the keys."""
+
+from __future__ import annotations
+
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from engine.aggregates.values.sealed import EncryptedValue
+
+KEY_BYTES, NONCE_BYTES = 32, 12
+
+
+def encrypt(key: bytes, nonce: bytes, owner: str, value: bytes) -> EncryptedValue:
+    return EncryptedValue(owner=owner, box=nonce + AESGCM(key).encrypt(nonce, value, owner.encode()))
+
+
+def decrypt(key: bytes, sealed: EncryptedValue) -> bytes:
+    """Raises InvalidTag or ValueError if the key is wrong or the value was changed."""
+    return AESGCM(key).decrypt(sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:], sealed.owner.encode())
