@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from engine.aggregates.container.events import ContainerRestartScheduled
+from engine.reactors.containers.health import REPORTS_BURST
 from tests.support.audit import events_of
 from tests.support.engine import Engine
 from tests.support.neighbour_host import fetch_locally, neighbour
@@ -113,7 +114,7 @@ def test_a_failing_streak_goes_on_where_it_was(engine: Engine, how: str) -> None
     before = streak()
     away(engine, how)
     engine.start()
-    assert streak() >= before
+    assert streak() >= min(before, REPORTS_BURST)
     engine.wait_for(lambda: streak() > before + 1)
     engine.cli("exec", "ill", "touch", "/well")
     engine.wait_for(lambda: engine.json("/containers/ill/json")["State"]["Health"]["Status"] == "healthy")

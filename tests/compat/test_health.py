@@ -64,3 +64,13 @@ def test_health_survives_a_restart_of_the_engine(engine: Engine) -> None:
     engine.start()
     assert health(engine, "kept")["Status"] == "healthy"
     engine.cli("rm", "-f", "kept")
+
+
+def test_a_probe_that_fails_each_millisecond_does_not_fill_the_log(engine: Engine) -> None:
+    check = ("--health-cmd", "false", "--health-interval", "1ms", "--health-retries", "40")
+    container_id = engine.out("run", "-d", "--name", "hasty", *check, "busybox", "sleep", "1000")
+    engine.wait_for(lambda: health(engine, "hasty")["Status"] == "unhealthy", timeout_s=60)
+    assert health(engine, "hasty")["FailingStreak"] >= 40
+    engine.cli("rm", "-f", "hasty")
+    events = engine.replay("export").stdout.splitlines()
+    assert 0 < sum("container.health_reported" in event and container_id in event for event in events) < 25

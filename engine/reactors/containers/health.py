@@ -4,6 +4,9 @@ Owns: the schedule of probes, running them, and the resulting status. A probe th
 is kept in memory among the last five, for `inspect`. A change of the status or of the failing streak is reported to the
 log, so that the health survives a restart of the engine.
 
+The interval may be a millisecond, so both kinds of reports have a rate limit. Beyond it, the streak is counted in
+memory and reported later, and a change of the status waits, and with it the next probe.
+
 Source: moby daemon/health.go.
 """
 
@@ -44,6 +47,9 @@ OUTPUT_BYTES_MAX = 4096
 RESULTS_KEPT = 5
 TIMED_OUT = -1
 KILL_WAIT_S = 10.0
+REPORTS_BURST = 10
+STATUS_REPORT_S, STREAK_REPORT_S = 5.0, 10.0
+"""After a burst, the time between two reports of one run."""
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +60,48 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     start_period_s: float
     start_interval_s: float
     retries: int
+
+
+class _RateLimit:
+    """A token bucket that holds REPORTS_BURST tokens, and gains one in each period."""
+
+    def __init__(self, period_s: float) -> None:
+        self._period_s = period_s
+        self._available_at = trio.current_time() - REPORTS_BURST * period_s
+
+    def try_take(self) -> bool:
+        if trio.current_time() < self._available_at:
+            return False
+        self._spend()
+        return True
+
+    async def take(self) -> None:
+        await trio.sleep_until(self._available_at)
+        self._spend()
+
+    def _spend(self) -> None:
+        full_since = trio.current_time() - (REPORTS_BURST - 1) * self._period_s
+        self._available_at = max(self._available_at, full_since) + self._period_s
+
+
+class _Probing:
+    """What is known of the probes of one run, including what is not in the log."""
+
+    def __init__(self, health: Health) -> None:
+        self.results = deque(health.log, maxlen=RESULTS_KEPT)
+        self._unreported = (health, health.failing_streak)
+        self.status_reports = _RateLimit(STATUS_REPORT_S)
+        self.streak_reports = _RateLimit(STREAK_REPORT_S)
+
+    def defer(self, recorded: Health, failing_streak: int) -> None:
+        """Remember a streak that is not reported. It holds until the recorded health changes."""
+        self._unreported = (recorded, failing_streak)
+
+    def current(self, recorded: Health) -> Health:
+        """Return the recorded health with the newest results and streak."""
+        basis, failing_streak = self._unreported
+        streak = failing_streak if basis == recorded else recorded.failing_streak
+        return replace(recorded, log=tuple(self.results), failing_streak=streak)
 
 
 def schedule(config: HealthConfig) -> Schedule:
@@ -110,12 +158,12 @@ class HealthReactor:
         """Get the seconds that the start of each probe took."""
         self._codes: dict[str, int] = {}
         self._waiting: dict[str, trio.Event] = {}
-        self._recent: dict[ContainerID, deque[HealthResult]] = {}
+        self._recent: dict[ContainerID, _Probing] = {}
 
     def recent(self, state: ContainerState) -> Health:
-        """Return the health with the last five results of the current run, including unrecorded ones."""
-        kept = self._recent.get(state.container_id)
-        return replace(state.health, log=tuple(kept)) if kept else state.health
+        """Return the health of the current run, with the results and the streak that are not in the log."""
+        probing = self._recent.get(state.container_id)
+        return state.health if probing is None else probing.current(state.health)
 
     def ended(self, exited: Exit) -> None:
         """Handle the exit of a probe's process."""
@@ -154,6 +202,7 @@ class HealthReactor:
         # The run's age is computed once. Then trio's clock is used, because the host's clock may be changed.
         age_s = max(0, self._context.clock.now_ns() - self._context.container(container_id).started_at) / NS
         began = trio.current_time() - age_s
+        probing = _Probing(self._context.container(container_id).health)
         async with trio.open_nursery() as nursery:
 
             async def until_over() -> None:
@@ -166,7 +215,7 @@ class HealthReactor:
                 await trio.sleep(self._pause_s(state, began))
                 state = self._context.container(container_id)
                 if state.status is Status.RUNNING:
-                    await self._probe(state, began)
+                    await self._probe(state, probing, began)
 
     def _pause_s(self, state: ContainerState, began: float) -> float:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
@@ -174,18 +223,21 @@ class HealthReactor:
         young = _in_start_period(began, plan) and state.health.status is HealthStatus.STARTING
         return plan.start_interval_s if young else plan.interval_s
 
-    async def _probe(self, state: ContainerState, began: float) -> None:
+    async def _probe(self, state: ContainerState, probing: _Probing, began: float) -> None:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
         plan = schedule(state.config.healthcheck)
         result = await self._run_probe(state, plan.timeout_s)
         self.probes += 1
         self.failed_probes += result.exit_code != 0
-        self._recent.setdefault(state.container_id, deque(state.health.log, maxlen=RESULTS_KEPT)).append(result)
         state = self._context.container(state.container_id)
-        status, streak = judge(
-            state.health, result, in_start_period=_in_start_period(began, plan), retries=plan.retries
-        )
-        if (status, streak) == (state.health.status, state.health.failing_streak):
+        health = probing.current(state.health)
+        status, streak = judge(health, result, in_start_period=_in_start_period(began, plan), retries=plan.retries)
+        self._recent[state.container_id] = probing
+        probing.results.append(result)
+        if status is not state.health.status:
+            await probing.status_reports.take()
+        elif streak == state.health.failing_streak or not probing.streak_reports.try_take():
+            probing.defer(state.health, streak)
             return
         report = ReportHealth(
             container_id=state.container_id,
