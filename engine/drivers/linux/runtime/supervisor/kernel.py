@@ -273,12 +273,17 @@ def act_as(uid: int, gid: int) -> None:
     raise_capabilities()
 
 
-def raise_capabilities() -> None:
-    """Restore the effective capabilities after a change of user, as far as they are permitted."""
+def permitted_capabilities() -> int:
+    """Return the permitted set of this thread, as a bit mask."""
     sets = ctypes.create_string_buffer(24)
     _call("capget", CAPABILITY_HEADER, ctypes.addressof(sets))
     _, low, _, _, high, _ = struct.unpack("6I", sets.raw)
-    permitted = low | high << 32
+    return int(low | high << 32)
+
+
+def raise_capabilities() -> None:
+    """Restore the effective capabilities after a change of user, as far as they are permitted."""
+    permitted = permitted_capabilities()
     capset(permitted, permitted, 0)
 
 

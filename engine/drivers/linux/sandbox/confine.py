@@ -1,0 +1,62 @@
+"""Takes away the privileges of a process, after it has imported its code and entered its root (root.py)."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import resource
+import sys
+from collections.abc import Sequence
+
+from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.linux.sandbox import landlock
+from engine.drivers.linux.sandbox.protocol import Confinement, Mount
+
+
+def confine(confinement: Confinement, mounts: Sequence[Mount]) -> None:
+    """Restrict this process for good. It must have one thread, and can import nothing afterwards.
+
+    Args:
+        confinement: From `Policy.encode`.
+        mounts: The trees that it may use.
+    Raises:
+        OSError: The kernel refused a step. The process must then exit.
+    """
+    # A later import could load code from a tree (CVE-2019-14271).
+    sys.path.clear()
+    sys.meta_path.clear()
+    _lower_limit(resource.RLIMIT_DATA, confinement["heap_bytes"])
+    _lower_limit(resource.RLIMIT_CORE, 0)
+    kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
+    landlock.restrict(mounts, has_network=confinement["has_network"])
+    capabilities = confinement["capabilities"] & kernel.permitted_capabilities()
+    _limit_bounding_set(capabilities)
+    if confinement["user"] is not None:
+        uid, gid = confinement["user"]
+        os.setgroups(())
+        os.setresgid(gid, gid, gid)
+        os.setresuid(uid, uid, uid)
+        capabilities = 0
+    kernel.capset(capabilities, capabilities, 0)
+    kernel.load_seccomp(bytes.fromhex(confinement["seccomp"]), 0)
+
+
+def _lower_limit(kind: int, value: int) -> None:
+    current = resource.getrlimit(kind)[1]
+    if current != resource.RLIM_INFINITY:
+        value = min(value, current)
+    resource.setrlimit(kind, (value, value))
+
+
+def _limit_bounding_set(capabilities: int) -> None:
+    """Otherwise a program that root runs would get all capabilities again."""
+    for number in itertools.count():
+        if capabilities >> number & 1:
+            continue
+        try:
+            kernel.prctl(kernel.PR_CAPBSET_DROP, number)
+        except OSError as error:
+            if error.errno == errno.EINVAL:  # after the last one
+                return
+            raise

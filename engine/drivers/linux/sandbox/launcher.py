@@ -1,0 +1,379 @@
+"""Starts tasks in the sandbox and reads their reports. This is the engine's side of protocol.py.
+
+A worker is not trusted: its reports are bounded, and it is dead before its caller goes on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import trio
+from trio.lowlevel import FdStream
+
+import engine
+from engine.drivers.linux.runtime.host import discover
+from engine.drivers.linux.sandbox.cgroups import Hierarchies
+from engine.drivers.linux.sandbox.policy import Policy
+from engine.drivers.linux.sandbox.protocol import PACKET_BYTES_MAX, SCRATCH, Exit, Launch, Limit, Request
+from engine.drivers.linux.sandbox.trees import Bind, FieldEncoder
+from engine.errors import Fault, PortError
+
+_logger = logging.getLogger(__name__)
+
+PIPE = subprocess.PIPE
+IDLE_S = 60.0
+"""How long the fork server stays after the last task."""
+_REPORT_BYTES_MAX = 64 << 20
+_CRASH_OUTPUT_BYTES = 2000
+_PIPE_BYTES = 1 << 20
+_KILL_TIMEOUT_S = 10.0
+"""A killed process that waits for a dead network share does not exit."""
+_ENVIRONMENT = {"LC_ALL": "C.UTF-8", "SQLITE_TMPDIR": SCRATCH}
+
+OnProgress = Callable[[int], None]
+OnFound = Callable[[dict[str, Any]], None]
+
+
+class SandboxError(PortError):
+    """A worker could not be started, or ended without a result."""
+
+
+class Task(msgspec.Struct, frozen=True):
+    """A function that runs in the sandbox.
+
+    Attributes:
+        function: `module:name`. It takes the fields as a dictionary and returns JSON data.
+        imports: Further modules that it imports when it runs. They are loaded before, because a worker sees no code.
+        enter: `module:name` of a function that prepares the root instead of `enter_empty_root`. It runs with all
+            privileges, takes the fields and the mounts, and returns the mounts that the task may use.
+    """
+
+    function: str
+    policy: Policy
+    imports: tuple[str, ...] = ()
+    enter: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.function.partition(":")[2]
+
+    @property
+    def modules(self) -> list[str]:
+        return [name.partition(":")[0] for name in (self.function, self.enter, *self.imports) if name]
+
+
+class _Error(msgspec.Struct, frozen=True):
+    fault: Fault = Fault.SYSTEM
+    message: str = ""
+    errno: int = 0
+    limit: Limit = ""
+
+
+class Worker:
+    """A task that runs. stdin and stdout are None unless PIPE was requested."""
+
+    def __init__(
+        self,
+        task: Task,
+        channel: trio.socket.SocketType,
+        reports: FdStream,
+        stdin: FdStream | None,
+        stdout: FdStream | None,
+    ) -> None:
+        self._task = task
+        self._channel = channel
+        self._reports = reports
+        self.stdin = stdin
+        self.stdout = stdout
+        self._unread = bytearray()
+        self._crash_output = b""
+        self._exit: Exit | None = None
+
+    async def outcome(self, on_progress: OnProgress | None = None, on_found: OnFound | None = None) -> Any:
+        """Wait until the worker has exited, and return the task's result.
+
+        Raises:
+            PortError: The task failed, or hit a limit.
+        """
+        while "result" not in (report := await self._next_report()):
+            if "progress" in report and on_progress is not None:
+                on_progress(int(report["progress"]))
+            elif "found" in report and on_found is not None:
+                on_found(report["found"])
+        self._request_kill()  # A worker that was taken over might go on changing its trees.
+        await self._wait()
+        return report["result"]
+
+    async def ready(self) -> None:
+        """Wait until the task reports that it is ready. Raises PortError if it fails before."""
+        while "ready" not in await self._next_report():
+            pass
+
+    async def feed(self, source: AsyncIterator[bytes]) -> None:
+        """Send everything to the worker's stdin and close it. If it exits early, `outcome` raises the reason."""
+        assert self.stdin is not None, "PIPE was requested"
+        async with self.stdin:
+            with contextlib.suppress(trio.BrokenResourceError):
+                async for chunk in source:
+                    await self.stdin.send_all(chunk)
+
+    async def kill(self) -> None:
+        """Kill the worker if it still runs, and wait for its exit, also if the caller is cancelled."""
+        self._request_kill()
+        with trio.move_on_after(_KILL_TIMEOUT_S, shield=True):
+            await self._wait()
+
+    def _request_kill(self) -> None:
+        with contextlib.suppress(OSError):
+            self._channel.shutdown(socket.SHUT_WR)
+
+    async def _wait(self) -> Exit:
+        if self._exit is None:
+            packet = b""
+            with contextlib.suppress(ConnectionError):
+                packet = await self._channel.recv(PACKET_BYTES_MAX)
+            self._exit = json.loads(packet) if packet else Exit(status=1, limit="", error="the fork server has exited")
+        return self._exit
+
+    async def _next_report(self) -> dict[str, Any]:
+        """Raises PortError if the task has failed."""
+        while (line := await self._next_line()) is not None:
+            try:
+                report = json.loads(line)
+                error = msgspec.convert(report["error"], _Error) if "error" in report else None
+            except (ValueError, TypeError, RecursionError, msgspec.ValidationError):
+                report = None
+            if not isinstance(report, dict):
+                self._crash_output = (self._crash_output + b" " + line)[-_CRASH_OUTPUT_BYTES:]
+            elif error is not None:
+                raise await self._failure(error)
+            else:
+                return report
+        raise await self._failure(None)
+
+    async def _next_line(self) -> bytes | None:
+        searched = 0
+        while (end := self._unread.find(b"\n", searched)) < 0:
+            searched = len(self._unread)
+            if searched > _REPORT_BYTES_MAX:
+                name = self._task.name
+                raise SandboxError(name, f"{name}: the result exceeds the limit of {_REPORT_BYTES_MAX >> 20} MiB")
+            data = await self._reports.receive_some(1 << 16)
+            if not data:
+                return None
+            self._unread += data
+        line = bytes(self._unread[:end])
+        del self._unread[: end + 1]
+        return line
+
+    async def _failure(self, error: _Error | None) -> PortError:
+        name, policy = self._task.name, self._task.policy
+        if error is not None:
+            self._request_kill()
+        exit_message = await self._wait()
+        if limit := exit_message["limit"] or (error.limit if error else ""):
+            description = {
+                "heap": f"memory limit of {policy.heap_bytes >> 20} MiB",
+                "memory": f"memory limit of {policy.memory_bytes >> 20} MiB, which includes files in a tmpfs",
+                "processes": f"limit of {policy.processes} processes",
+            }[limit]
+            return PortError(name, f"{name}: the worker exceeded its {description}")
+        if error is not None:
+            return PortError(name, error.message, fault=error.fault, errno=error.errno)
+        reason = exit_message["error"] or self._crash_output.decode(errors="replace").strip()
+        reason = reason or f"the worker ended with status {exit_message['status']}"
+        return SandboxError(name, f"{name}: {reason}")
+
+
+class Launcher:
+    """Runs tasks in the sandbox. Starts the fork server when it is needed; the server exits with the engine."""
+
+    def __init__(self) -> None:
+        self._server: subprocess.Popen[bytes] | None = None
+        self._socket: trio.socket.SocketType | None = None
+        self._sending = trio.Lock()
+        self._running = 0
+        self._idle_since = 0.0
+
+    async def run(
+        self, task: Task, fields: Mapping[str, object], *, trees: Sequence[Bind] = (), stdin: int | None = None
+    ) -> Any:
+        """Run a task to its end and return its result. The arguments are those of `start`. Raises PortError."""
+        async with self.start(task, fields, trees=trees, stdin=stdin) as worker:
+            return await worker.outcome()
+
+    @contextlib.asynccontextmanager
+    async def start(
+        self,
+        task: Task,
+        fields: Mapping[str, object],
+        *,
+        trees: Sequence[Bind] = (),
+        stdin: int | None = None,
+        stdout: int | None = None,
+    ) -> AsyncIterator[Worker]:
+        """Start a task. If it still runs at the end of the block, it is killed.
+
+        Args:
+            fields: JSON data with `Bind`, `Overlay` and `OpenFile` values (trees.py).
+            trees: Further trees, with their own targets.
+            stdin: PIPE, a socket, a file that is read from its start, or None for no input.
+            stdout: PIPE or None.
+        Raises:
+            SandboxError: The worker cannot be started.
+        """
+        encoder = FieldEncoder()
+        encoder.encode(trees)
+        request = Request(
+            function=task.function,
+            enter=task.enter,
+            fields=encoder.encode(fields),
+            mounts=encoder.mounts,
+            confinement=task.policy.encode(),
+        )
+        self._running += 1
+        try:
+            with contextlib.ExitStack() as engine_ends:
+                try:
+                    worker = await self._launch(task, request, encoder.fds, stdin, stdout, engine_ends)
+                except OSError as error:
+                    message = f"{task.name}: cannot start a worker: {(error.strerror or str(error)).lower()}"
+                    raise SandboxError(task.name, message, errno=error.errno or 0) from error
+                try:
+                    yield worker
+                finally:
+                    await worker.kill()
+        finally:
+            self._running -= 1
+            self._idle_since = trio.current_time()
+
+    async def retire(self, idle_s: float = IDLE_S) -> None:
+        """Stop the fork server if no task has run for this time."""
+        if self._running or trio.current_time() - self._idle_since < idle_s:
+            return
+        server = self._disconnect()
+        with trio.move_on_after(_KILL_TIMEOUT_S, shield=True):
+            if server is not None and server.poll() is None:
+                with open(os.pidfd_open(server.pid), "rb", buffering=0) as pidfd:
+                    await trio.lowlevel.wait_readable(pidfd)
+                server.poll()
+
+    async def _launch(
+        self,
+        task: Task,
+        request: Request,
+        fds: list[int],
+        stdin: int | None,
+        stdout: int | None,
+        engine_ends: contextlib.ExitStack,
+    ) -> Worker:
+        with contextlib.ExitStack() as worker_ends:
+
+            def pipe(*, to_worker: bool, size: int = 0) -> tuple[FdStream, int]:
+                reader, writer = os.pipe()
+                ours, theirs = (writer, reader) if to_worker else (reader, writer)
+                worker_ends.callback(os.close, theirs)
+                stream = FdStream(ours)
+                engine_ends.callback(stream.close)
+                if size:
+                    with contextlib.suppress(OSError):  # Above the user's limit for pipes, the steps are smaller.
+                        fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, size)
+                return stream, theirs
+
+            channel, their_channel = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            engine_ends.enter_context(channel)
+            worker_ends.enter_context(their_channel)
+            request_file = worker_ends.enter_context(open(os.memfd_create("request"), "wb"))
+            request_file.write(json.dumps(request).encode())
+            request_file.seek(0)
+            reports, stderr = pipe(to_worker=False)
+            # The worker gets no /dev/null, because it could change the mode of the host's.
+            input_stream = None
+            if stdin == PIPE:
+                input_stream, stdin = pipe(to_worker=True, size=_PIPE_BYTES)
+            elif stdin is None:
+                empty, stdin = pipe(to_worker=True)
+                empty.close()
+            output_stream, stdout = pipe(to_worker=False, size=_PIPE_BYTES) if stdout == PIPE else (None, stderr)
+            await self._send(task, [their_channel.fileno(), stdin, stdout, stderr, request_file.fileno(), *fds])
+            return Worker(task, channel, reports, input_stream, output_stream)
+
+    async def _send(self, task: Task, fds: list[int]) -> None:
+        launch = Launch(
+            modules=task.modules,
+            memory_bytes=task.policy.memory_bytes,
+            processes=task.policy.processes,
+            has_network=bool(task.policy.socket_families),
+        )
+        packet = json.dumps(launch).encode()
+        rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, b"".join(fd.to_bytes(4, sys.byteorder) for fd in fds))
+        async with self._sending:
+            try:
+                await self._connected().sendmsg([packet], [rights])
+            except ConnectionError:  # The server was killed.
+                self._disconnect()
+                await self._connected().sendmsg([packet], [rights])
+
+    def _connected(self) -> trio.socket.SocketType:
+        if self._socket is None:
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with theirs:
+                script = Path(__file__).with_name("__main__.py")
+                command = [sys.executable, "-I", "-S", str(script), import_path(), *map(str, cgroup_hierarchies())]
+                self._server = subprocess.Popen(
+                    command,
+                    stdin=theirs.fileno(),
+                    stdout=subprocess.DEVNULL,
+                    env=_ENVIRONMENT,
+                    cwd="/",
+                    start_new_session=True,
+                )
+            self._socket = trio.socket.from_stdlib_socket(ours)
+        return self._socket
+
+    def _disconnect(self) -> subprocess.Popen[bytes] | None:
+        if self._socket is not None:
+            self._socket.close()
+        server = self._server
+        self._socket = self._server = None
+        return server
+
+
+def cgroup_hierarchies() -> Hierarchies:
+    """Return where the cgroups of sandboxes can be created. Logs a warning if a controller is missing."""
+    host = discover()
+    if host.version == 2:
+        memory, pids = (host.unified if _enable(host.unified, name) else "" for name in ("memory", "pids"))
+    else:
+        memory, pids = (path if os.access(path, os.W_OK) else "" for path in map(host.mountpoint, ("memory", "pids")))
+    if not (memory and pids):
+        _logger.warning("no cgroup controller for memory or pids is available: workers have only a limit on their heap")
+    return Hierarchies(host.version, memory, pids)
+
+
+def import_path() -> str:
+    """Return where a helper process finds the engine and its libraries: the engine's own import path."""
+    home = os.path.dirname(os.path.dirname(os.path.abspath(engine.__file__)))
+    return ":".join([home, *(entry for entry in sys.path if entry and os.path.isdir(entry))])
+
+
+def _enable(cgroup: str, controller: str) -> bool:
+    """Make a controller available to the children of a version 2 cgroup. Returns whether that is possible."""
+    if not cgroup:
+        return False
+    try:
+        Path(cgroup, "cgroup.subtree_control").write_text(f"+{controller}")
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,130 @@
+"""What a sandboxed process may do: capabilities, system calls, network and limits."""
+
+from __future__ import annotations
+
+import enum
+import errno
+import functools
+import os
+import termios
+from typing import Any
+
+import msgspec
+
+from engine.drivers.linux.runtime.seccomp import compile_filter
+from engine.drivers.linux.sandbox.protocol import Confinement
+
+
+class Capability(enum.IntFlag):
+    """The capabilities that a sandboxed process can keep, as bits of the kernel's mask."""
+
+    NONE = 0
+    CHOWN = 1 << 0
+    DAC_OVERRIDE = 1 << 1
+    DAC_READ_SEARCH = 1 << 2
+    FOWNER = 1 << 3
+    FSETID = 1 << 4
+    SYS_ADMIN = 1 << 21
+    """For the overlay's `trusted.*` xattrs. The seccomp filter allows nothing else that this capability grants."""
+    MKNOD = 1 << 27
+    SETFCAP = 1 << 31
+
+
+def _calls(names: str) -> frozenset[str]:
+    return frozenset(names.split())
+
+
+BASIC_CALLS = _calls("""
+    brk clock_getres clock_gettime clock_nanosleep close close_range dup dup2 dup3 exit exit_group fcntl fstat futex
+    getegid geteuid getgid getpid getppid getpriority getrandom getrusage gettid gettimeofday getuid lseek mmap mprotect
+    mremap munmap nanosleep newfstatat poll ppoll pread64 prlimit64 pselect6 pwrite64 read readv restart_syscall rseq
+    rt_sigaction rt_sigprocmask rt_sigreturn sched_getaffinity sched_yield select set_robust_list setpriority
+    sigaltstack statx sysinfo tgkill time uname write writev
+""")
+"""What an interpreter needs to compute, and to use the descriptors that it has. Every policy allows them."""
+FILE_CALLS = _calls("""
+    access chdir copy_file_range faccessat faccessat2 fadvise64 fchdir fchmod fchown fdatasync fgetxattr flistxattr
+    fstatfs fsync ftruncate getcwd getdents64 getxattr lgetxattr listxattr llistxattr lstat open openat openat2 readlink
+    readlinkat sendfile stat statfs umask unlink unlinkat
+""")
+"""Read trees, and write regular files. They cannot create a link, a directory or a device."""
+TREE_CALLS = _calls("""
+    chmod chown fchmodat fchmodat2 fchownat fsetxattr lchown link linkat lsetxattr mkdir mkdirat mknod mknodat rename
+    renameat renameat2 rmdir setxattr symlink symlinkat syncfs utime utimensat utimes
+""")
+"""Create any kind of file, and set its attributes."""
+PROGRAM_CALLS = _calls("""
+    alarm arch_prctl epoll_create1 epoll_ctl epoll_pwait epoll_wait eventfd2 execve getgroups getpgid getpgrp getresgid
+    getresuid getrlimit kill pipe pipe2 set_tid_address setitimer setpgid setsid socketpair times vfork
+""")
+"""Run other programs. Signals reach only the sandbox's own PID namespace."""
+SOCKET_CALLS = _calls("""
+    bind connect getpeername getsockname getsockopt recvfrom recvmmsg recvmsg sendmmsg sendmsg sendto setsockopt
+    shutdown
+""")
+"""Allowed if a policy has socket families."""
+
+_CLONE_THREAD = 0x00010000
+_CLONE_NAMESPACES = 0x7E020000
+_MADV_HWPOISON = 100
+_TCGETS2 = 0x802C542A
+_IOCTLS = (termios.FIOCLEX, termios.FIONCLEX, termios.FIONBIO, termios.FIONREAD, termios.TCGETS, _TCGETS2)
+_HEAP_BYTES = 1 << 30
+_HOST_MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+class Policy(msgspec.Struct, frozen=True, kw_only=True):
+    """The rights and limits of a sandboxed process. The default allows nothing but computing.
+
+    Attributes:
+        syscalls: Allowed in addition to BASIC_CALLS. All others fail with ENOSYS.
+        may_fork: Whether it may create processes. Threads are always allowed.
+        socket_families: The kinds of sockets that it may create. With any, it stays in the engine's network namespace.
+        user: uid and gid to change to, or None to stay the engine's user.
+        heap_bytes: RLIMIT_DATA of each process.
+        memory_bytes: The limit of the cgroup, which also counts the page cache and files in a tmpfs. The default is
+            above the kernel's threshold for dirty pages, so writing a large layer is not throttled.
+        processes: The limit of the cgroup for processes and threads.
+    """
+
+    capabilities: Capability = Capability.NONE
+    syscalls: frozenset[str] = frozenset()
+    may_fork: bool = False
+    socket_families: tuple[int, ...] = ()
+    user: tuple[int, int] | None = None
+    heap_bytes: int = _HEAP_BYTES
+    memory_bytes: int = _HEAP_BYTES + _HOST_MEMORY_BYTES // 4
+    processes: int = 16
+
+    def encode(self) -> Confinement:
+        """Return the argument of `confine`."""
+        return {
+            "capabilities": int(self.capabilities),
+            "seccomp": _seccomp_program(self.syscalls, self.may_fork, self.socket_families),
+            "heap_bytes": self.heap_bytes,
+            "has_network": bool(self.socket_families),
+            "user": self.user,
+        }
+
+
+@functools.cache
+def _seccomp_program(syscalls: frozenset[str], may_fork: bool, socket_families: tuple[int, ...]) -> str:
+    """clone3 is never allowed, because a filter cannot see its flags. libc falls back to clone."""
+    allowed = {*BASIC_CALLS, *syscalls, *(SOCKET_CALLS if socket_families else ())}
+    if may_fork:
+        allowed |= {"wait4", "waitid"}
+    required_flags = 0 if may_fork else _CLONE_THREAD
+    rules = [
+        {"names": sorted(allowed), "action": "SCMP_ACT_ALLOW"},
+        _allow_if("clone", 0, "MASKED_EQ", _CLONE_NAMESPACES | required_flags, required_flags),
+        _allow_if("madvise", 2, "LT", _MADV_HWPOISON),
+        *(_allow_if("ioctl", 1, "EQ", request) for request in _IOCTLS),
+        *(_allow_if("socket", 0, "EQ", family) for family in socket_families),
+    ]
+    profile = {"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": errno.ENOSYS, "syscalls": rules}
+    return compile_filter(profile, os.uname().machine).hex()
+
+
+def _allow_if(name: str, index: int, operator: str, value: int, second_value: int = 0) -> dict[str, Any]:
+    condition = {"index": index, "op": f"SCMP_CMP_{operator}", "value": value, "valueTwo": second_value}
+    return {"names": [name], "action": "SCMP_ACT_ALLOW", "args": [condition]}

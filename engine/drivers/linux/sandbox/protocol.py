@@ -1,0 +1,108 @@
+"""Messages between the engine, the fork server and a worker. All are JSON.
+
+The engine sends the fork server one `Launch` packet for each worker, with descriptors. The first is a socket for the
+`Exit` message; shutting it down kills the worker. The others become the worker's 0, 1, 2 and so on: its streams, a file
+with the `Request`, and those in the task's fields. Only the worker reads the request, so no worker inherits the data of
+an earlier one.
+
+A worker reports on stderr, one object per line. The last one is {"result": ...} or {"error": ...}; earlier ones are
+{"progress": n}, {"ready": true} or {"found": {...}}. Anything else is the traceback of a crash.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any, Literal, TypedDict
+
+DESCRIPTORS_MAX = 16
+REQUEST_FD = 3
+PACKET_BYTES_MAX = 1 << 14
+SCRATCH = "/tmp"  # noqa: S108 - in the worker's own root
+"""Where a worker finds its directory for temporary files, if it has one."""
+
+Limit = Literal["", "heap", "memory", "processes"]
+IdRanges = list[tuple[int, int, int]]
+"""Each is (first id in the container, first id on the host, count)."""
+
+
+class IdMaps(TypedDict):
+    uids: IdRanges
+    gids: IdRanges
+
+
+class Launch(TypedDict):
+    """What the fork server needs to start a worker: modules to import, and the limits of its cgroup."""
+
+    modules: list[str]
+    memory_bytes: int
+    processes: int
+    has_network: bool
+
+
+class Mount(TypedDict, total=False):
+    """A tree in a worker's root. `trees.py` describes the fields. An overlay has `lowers`, a bind has `source`."""
+
+    target: str
+    writable: bool
+    source: str
+    subpath: str
+    optional: bool
+    follow_links: bool
+    executable: bool
+    is_device: bool
+    shared_parent: str
+    id_map: IdMaps | None
+    lowers: list[str]
+    upper: str
+    work: str
+    volatile: bool
+
+
+class Confinement(TypedDict):
+    """An encoded `Policy`. capabilities is a bit mask, and seccomp a BPF program in hexadecimal digits."""
+
+    capabilities: int
+    seccomp: str
+    heap_bytes: int
+    has_network: bool
+    user: tuple[int, int] | None
+
+
+class Request(TypedDict):
+    """A task. function and enter are `module:name`; see `launcher.Task`."""
+
+    function: str
+    enter: str
+    fields: dict[str, Any]
+    mounts: list[Mount]
+    confinement: Confinement
+
+
+class Exit(TypedDict):
+    """How a worker ended: its exit code or negated signal, the cgroup limit that it hit, or why it never started."""
+
+    status: int
+    limit: Limit
+    error: str
+
+
+class TaskError(Exception):
+    """A task refuses its input.
+
+    Args:
+        fault: The value of an `engine.errors.Fault`.
+        message: For the client.
+    """
+
+    def __init__(self, fault: str, message: str) -> None:
+        super().__init__(message)
+        self.fault = fault
+        self.message = message
+
+
+def report(**fields: Any) -> None:
+    """Send one report from a worker to the engine."""
+    line = memoryview(json.dumps(fields).encode() + b"\n")
+    while line:
+        line = line[os.write(2, line) :]
