@@ -292,7 +292,7 @@ def _drivers(
         config.exec_root, config.data_root, confinement, log_drivers=LOG_DRIVERS, read_only=read_only
     )
     registry = RegistryClient(_registry_policy(config))
-    storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver)
+    storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver, confirm_pid=runtime.confirm)
     networking = _networking(config, id_map, runtime, read_only=read_only)
     plugins, engine_id = HostPlugins(config.plugin_dirs), roots.engine_id(config.data_root, SystemEntropy())
     volumes = PluggedVolumes(storage.places, storage.workers, id_map, plugins, engine_id)
@@ -311,7 +311,7 @@ def _drivers(
         runtime=runtime,
         streams=runtime,
         meter=LinuxMeter(runtime, trio.CapacityLimiter(4)),
-        identities=LinuxIdentities(trio.CapacityLimiter(4)),
+        identities=LinuxIdentities(storage.workers.launcher, trio.CapacityLimiter(16)),
         devices=LinuxHostDevices(),
         blobs=storage.blobs,
         layers=storage.layers,
@@ -333,7 +333,7 @@ def _drivers(
         plugins=plugins,
         plugin_files=LinuxPluginFiles(storage.places, storage.workers, config.exec_root),
         network_plugins=partial(_network_plugins, plugins),
-        repositories=LinuxRepositories(),
+        repositories=LinuxRepositories(storage.workers.launcher),
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
         checkpoints=_checkpoints(runtime, folders, config) if config.experimental else None,

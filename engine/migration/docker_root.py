@@ -39,8 +39,12 @@ class DockerRoot:
         self._places = [containerd] if containerd else [path / "containerd/daemon", path.parent / "containerd"]
 
     @cached_property
+    def containerd_path(self) -> Path:
+        return max(self._places, key=lambda path: ContainerdRoot(path).exists())
+
+    @cached_property
     def _containerd(self) -> ContainerdRoot:
-        return max(map(ContainerdRoot, self._places), key=ContainerdRoot.exists)
+        return ContainerdRoot(self.containerd_path)
 
     def check(self) -> None:
         """Raises ConfigError if this is no such root, or if its dockerd runs."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import subprocess
 import sys
 
 import pytest
 
-from engine.drivers.linux.storage import worker
+from engine.drivers.linux.storage import workers
 from tests.architecture.imports import ROOT, cycles, imports, modules, within
 
 STORE_SHELL = frozenset(f"engine.eventlog.{name}" for name in ("application", "store", "recorder", "mapper", "chain"))
@@ -108,8 +109,9 @@ def test_nothing_runs_under_asyncio() -> None:
 
 def test_every_task_of_a_storage_worker_has_its_function() -> None:
     """The worker imports a task's module by its name in a string, which refactoring tools do not update."""
-    for name in worker._TASKS:
-        assert callable(worker._task(name)), name
+    for task in workers.TASKS.values():
+        module, _, function = task.function.partition(":")
+        assert callable(getattr(importlib.import_module(module), function)), task
 
 
 def test_every_module_opens_with_a_header() -> None:

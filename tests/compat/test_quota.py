@@ -45,7 +45,7 @@ def xfs(tmp_path: Path) -> Iterator[Path]:
 async def storage(xfs: Path) -> AsyncIterator[LinuxStorage]:
     storage = LinuxStorage(str(xfs))
     yield storage
-    await storage.workers.retire(idle_s=0)
+    await storage.workers.launcher.retire(idle_s=0)
 
 
 async def test_a_read_write_layer_takes_what_it_was_given_and_no_more(xfs: Path, storage: LinuxStorage) -> None:

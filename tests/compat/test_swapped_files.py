@@ -15,9 +15,11 @@ from threading import Event
 
 import pytest
 
+from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.storage.kernel import exchange
 from engine.drivers.linux.storage.unpack import remove_tree
-from engine.migration.importer import _copy
+from engine.errors import PortError
+from engine.migration.importer import copy_files
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
@@ -128,18 +130,19 @@ def test_a_failed_fill_is_reported_and_costs_no_later_data(engine: Engine) -> No
     assert engine.out("run", "--rm", "-v", "data:/etc", "busybox", "ls", "/etc/precious")
 
 
-def test_an_import_of_dockers_volumes_copies_no_file_of_the_host(tmp_path: Path) -> None:
+async def test_an_import_of_dockers_volumes_copies_no_file_of_the_host(tmp_path: Path) -> None:
     volume, host = tmp_path / "volume", tmp_path / "host"
     (volume / "a").mkdir(parents=True)
     (volume / "b").symlink_to(host)
     host.mkdir()
+    launcher = Launcher()
     for number in range(FILES):
         (volume / f"a/{number}").write_bytes(bytes(len(SECRET)))
         (host / str(number)).write_bytes(SECRET)
     with repeating(lambda: exchange(f"{volume}/a", f"{volume}/b")):
         for attempt in range(20):
             (imported := tmp_path / f"imported/{attempt}").mkdir(parents=True)
-            with contextlib.suppress(OSError):
-                _copy(volume, imported)
+            with contextlib.suppress(PortError):
+                await copy_files(launcher, tmp_path, Path("volume"), imported)
     for folder, _, names in os.walk(tmp_path / "imported"):
         assert all(Path(folder, name).read_bytes() != SECRET for name in names)

@@ -6,7 +6,6 @@ import contextlib
 import io
 import os
 import stat
-import subprocess
 import tarfile
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
@@ -19,13 +18,16 @@ import trio
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.layers import chain_ids
 from engine.config.daemon import ConfigError
+from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.inode_placement import Spreading, region_of
 from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.storage.workers import new_output_file
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.errors import Fault, PortError
 from tests.support.images import compressed, digest, layer_of
+from tests.support.processes import children
 
 pytestmark = pytest.mark.root
 CONTAINER = ContainerID("c" * 64)
@@ -229,29 +231,14 @@ async def test_a_layer_that_is_not_the_promised_one_leaves_nothing(storage: Linu
     assert nothing_left(storage)
 
 
-async def test_a_worker_stays_for_the_next_layer_unless_it_failed_and_not_for_ever(storage: LinuxStorage) -> None:
-    def children() -> set[str]:
-        found = set()
-        for status in Path("/proc").glob("[0-9]*/stat"):
-            with contextlib.suppress(OSError):  # it has just ended
-                if int(status.read_text().rpartition(")")[2].split()[1]) == os.getpid():
-                    found.add(status.parent.name)
-        return found
-
+async def test_the_fork_server_stays_for_the_next_layer_but_not_for_ever(storage: LinuxStorage) -> None:
     others = children()
     await unpacked(storage, layer_of({"first": b"1"}))
-    (stayed,) = children() - others
+    (server,) = children() - others
     await unpacked(storage, layer_of({"second": b"2"}))
-    assert children() - others == {stayed}
-    blob, kind = compressed(b"\xff" * 2048, "gzip")
-    descriptor = await storage.blobs.ingest(stream(blob))
-    with pytest.raises(PortError, match="invalid tar header"):
-        await storage.layers.unpack(descriptor.digest, kind, DiffID(digest(b"\xff" * 2048)), None)
-    assert not children() - others
-    await unpacked(storage, layer_of({"third": b"3"}))
-    await storage.workers.retire()
-    assert len(children() - others) == 1, "its time has not come"
-    await storage.workers.retire(idle_s=0)
+    await storage.workers.launcher.retire()
+    assert children() - others == {server}
+    await storage.workers.launcher.retire(idle_s=0)
     assert not children() - others
 
 
@@ -371,8 +358,8 @@ async def test_sweeping_waits_for_what_is_being_taken_in(
     thrown_away = storage.places.new_temporary("layer")
     os.mkdir(thrown_away)
     storage.places.discard(thrown_away)
-    fields = {"file": storage.places.new_temporary("import")}
-    async with storage.workers.start("receive_layer", fields, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
+    fields = {"file": new_output_file(storage.places.new_temporary("import"))}
+    async with storage.workers.start("receive_layer", fields, stdin=PIPE):
         with trio.move_on_after(0.2):  # limits the time of its attempts
             await storage.sweep()
         assert not storage.places.trash_is_empty()
@@ -472,6 +459,6 @@ async def test_where_no_overlay_can_be_mounted_there_are_copies(tmp_path: Path) 
         rootfs = await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
         assert os.path.exists(f"{rootfs.upper}/stays")
         assert not os.path.lexists(f"{rootfs.upper}/gone")
-        await storage.workers.retire(idle_s=0)
+        await storage.workers.launcher.retire(idle_s=0)
     finally:
         kernel.umount(str(inside))

@@ -13,10 +13,15 @@ from pathlib import Path
 import pytest
 
 from engine.drivers.linux.git import LinuxRepositories
-from engine.drivers.ports.repositories import Checkout, Repository
+from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.drivers.ports.repositories import Checkout, Commit, Repository
 from engine.errors import PortError
 
-CHECK_OUT = LinuxRepositories().check_out
+pytestmark = pytest.mark.root
+
+
+async def check_out(repository: Repository, checkout: Checkout, directory: str) -> Commit:
+    return await LinuxRepositories(Launcher()).check_out(repository, checkout, directory)
 
 
 def git(folder: Path, *arguments: str) -> str:
@@ -70,7 +75,7 @@ async def test_a_branch_a_tag_and_a_commit_are_found(served: tuple[Path, str], t
     ):
         into = tmp_path / f"into-{len(os.listdir(tmp_path))}"
         into.mkdir()
-        await CHECK_OUT(Repository(url=url), Checkout(reference=reference, checksum=""), str(into))
+        await check_out(Repository(url=url), Checkout(reference=reference, checksum=""), str(into))
         assert (into / "f").read_text() == text
         assert os.listdir(into) == ["f"]
 
@@ -86,13 +91,13 @@ async def test_what_is_not_there_is_said_so(served: tuple[Path, str], tmp_path: 
         into = tmp_path / str(number)
         into.mkdir()
         with pytest.raises(PortError, match=words):
-            await CHECK_OUT(Repository(url=url), wanted, str(into))
+            await check_out(Repository(url=url), wanted, str(into))
 
 
 async def test_a_password_goes_to_the_server_and_into_no_message(served: tuple[Path, str], tmp_path: Path) -> None:
     url = served[1].replace("http://", "http://me:hidden@")
     with pytest.raises(PortError) as refused:
-        await CHECK_OUT(Repository(url=url), Checkout(reference="no"), str(tmp_path / "work"))
+        await check_out(Repository(url=url), Checkout(reference="no"), str(tmp_path / "work"))
     assert "hidden" not in str(refused.value) and "hidden" not in repr(Repository(url=url))
     assert Server.asked_as == "basic bWU6aGlkZGVu"
 
@@ -112,7 +117,7 @@ async def test_a_submodule_never_brings_files_of_the_host(served: tuple[Path, st
         into = tmp_path / f"into-{len(os.listdir(tmp_path))}"
         into.mkdir()
         with pytest.raises(PortError):
-            await CHECK_OUT(Repository(url=url), Checkout(), str(into))
+            await check_out(Repository(url=url), Checkout(), str(into))
         assert not (tmp_path / "made").exists()
 
 
@@ -123,5 +128,5 @@ async def test_a_repository_above_the_data_root_is_ignored(tmp_path: Path) -> No
     git(tmp_path, "config", "core.gitProxy", str(proxy))
     (into := tmp_path / "data/builds/diff").mkdir(parents=True)
     with pytest.raises(PortError):
-        await CHECK_OUT(Repository(url="git://127.0.0.1:1/repository"), Checkout(), str(into))
+        await check_out(Repository(url="git://127.0.0.1:1/repository"), Checkout(), str(into))
     assert not (tmp_path / "ran").exists()

@@ -31,3 +31,17 @@ def content(pid: int, name: str) -> bytes:
         return os.read(fd, SIZE_MAX)
     finally:
         os.close(fd)
+
+
+def children() -> set[int]:
+    """Return the pids of this process's children."""
+    return {pid for pid, status in everybody("stat") if int(status.rpartition(b")")[2].split()[1]) == os.getpid()}
+
+
+def descendants(pid: int) -> list[int]:
+    """Return the pids below a process, parents first."""
+    parents = {child: int(status.rpartition(b")")[2].split()[1]) for child, status in everybody("stat")}
+    family = [pid]
+    for member in family:
+        family += [child for child, parent in parents.items() if parent == member]
+    return family[1:]

@@ -1,174 +1,89 @@
-"""Port Repositories, with the host's `git`.
+"""Port Repositories: runs git in the sandbox (storage/tasks/git.py).
 
-Repositories are not trusted: git runs without the host's configuration and without prompts, and does not use transports
-that name local files or programs. Secrets are passed in git's environment, which other users cannot read.
-Source: moby/buildkit source/git/source.go, util/gitutil.
+git and ssh have the network and no capability. Of the host, they see its programs and the settings for names and
+certificates, read-only.
 """
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
 import shutil
-import signal
-import subprocess
-from contextlib import suppress
-from functools import partial
+import socket
+from pathlib import Path
 from urllib.parse import unquote, urlsplit, urlunsplit
 
-import trio
+import msgspec
 
-from engine.aggregates.values import regexp
+from engine.drivers.linux.sandbox.launcher import Launcher, Task
+from engine.drivers.linux.sandbox.policy import FILE_CALLS, PROGRAM_CALLS, TREE_CALLS, Policy
+from engine.drivers.linux.sandbox.trees import Bind, OpenFile
 from engine.drivers.ports.repositories import Checkout, Commit, Repository
 from engine.errors import Fault, PortError
 
-_COMMIT = regexp.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
-_CHECKSUM = regexp.compile(r"[0-9a-fA-F]+")
-_DEFAULT_BRANCH = regexp.compile(r"(?m)^ref: (\S+)\tHEAD$")
+POLICY = Policy(
+    syscalls=FILE_CALLS | TREE_CALLS | PROGRAM_CALLS,
+    may_fork=True,
+    socket_families=(socket.AF_INET, socket.AF_INET6),
+    processes=256,
+)
+_WITH_AGENT = msgspec.structs.replace(POLICY, socket_families=(*POLICY.socket_families, socket.AF_UNIX))
+_FUNCTION = "engine.drivers.linux.storage.tasks.git:check_out"
 _PROXIES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
-_WHOLE_ONLY = ("shallow", "--depth", "not our ref", "unadvertised object")
-"""Git's error messages for servers that cannot send single commits."""
-_OUTPUT_BYTES_MAX = 1 << 20
-SILENCE_S = 60
-"""A transfer fails if the server sends less than a kilobyte per second for this long."""
+_PROGRAM_DIRECTORIES = ("/bin", "/lib", "/lib64", "/nix/store", "/usr")
+_SETTINGS = """
+    /etc/alternatives /etc/ca-certificates /etc/crypto-policies /etc/gai.conf /etc/gnutls /etc/host.conf /etc/hosts
+    /etc/ld.so.cache /etc/nsswitch.conf /etc/passwd /etc/pki/ca-trust /etc/pki/tls/cert.pem /etc/pki/tls/certs
+    /etc/pki/tls/openssl.cnf /etc/resolv.conf /etc/services /etc/ssl/cert.pem /etc/ssl/certs /etc/ssl/openssl.cnf
+    /var/lib/ca-certificates
+""".split()
+"""Never a directory with private keys. ssh refuses to run for a user that is not in /etc/passwd."""
 
 
 class LinuxRepositories:
     """See engine/drivers/ports/repositories.py."""
 
+    def __init__(self, launcher: Launcher) -> None:
+        self._launcher = launcher
+
     async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
-        git = _Git(repository, directory)
-        if wanted.checksum and not _CHECKSUM.fullmatch(wanted.checksum):
-            words = f"invalid checksum {wanted.checksum} for Git URL, expected hex commit hash"
-            raise PortError("git", words, fault=Fault.INVALID)
-        if wanted.reference.startswith("-"):
-            raise PortError("git", f"invalid git ref {wanted.reference}", fault=Fault.INVALID)
-        reference = await git.find(wanted)
-        await git.run("-c", "init.defaultBranch=master", "init", "--quiet")
-        await git.run("remote", "add", "--", "origin", git.url)
-        fetched = await git.fetch(reference)
-        commit = await git.run("rev-parse", "--verify", f"{fetched}^{{commit}}")
-        if not commit.startswith(wanted.checksum):
-            # An annotated tag may be given by its own hash.
-            tag = await git.run("rev-parse", fetched)
-            if not tag.startswith(wanted.checksum):
-                words = f"expected checksum to match {wanted.checksum}, got {commit}"
-                raise PortError("git", words, fault=Fault.INVALID)
-        await git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
-        if wanted.submodules:
-            await git.run("submodule", "update", "--init", "--recursive", "--depth=1")
-        text = await git.run("cat-file", "commit", commit)
-        time = regexp.search(r"(?m)^committer .* ([0-9]{1,10}) \S+$", text)
-        seconds = int(time[1]) if time else 0
-        if wanted.commit_times:
-            await trio.to_thread.run_sync(_set_times, directory, seconds * 1_000_000_000)
-        await trio.to_thread.run_sync(_remove_git, directory, wanted.keep_git)
-        return Commit(id=commit, time_s=seconds, text=f"{text}\n")
+        url, credentials = _without_credentials(repository.url)
+        variables = ("PATH", *_PROXIES, *map(str.upper, _PROXIES))
+        with contextlib.ExitStack() as stack:
+            agent = None
+            if repository.agent:
+                agent = OpenFile(os.open(repository.agent, os.O_PATH | os.O_CLOEXEC))
+                stack.callback(os.close, agent.fd)
+            fields = {
+                **msgspec.structs.asdict(wanted),
+                "directory": Bind(directory, writable=True),
+                "url": url,
+                "authorization": repository.authorization or credentials,
+                "agent": agent,
+                "environment": {name: os.environ[name] for name in variables if name in os.environ},
+            }
+            task = Task(_FUNCTION, _WITH_AGENT if agent else POLICY)
+            return msgspec.convert(await self._launcher.run(task, fields, trees=_host_trees()), Commit)
 
 
-class _Git:
-    """git in one directory, for one remote repository."""
-
-    def __init__(self, repository: Repository, directory: str) -> None:
-        self.url, credentials = _without_credentials(repository.url)
-        self._directory = directory
-        self._repository = repository
-        self._authorization = repository.authorization or credentials
-
-    async def find(self, wanted: Checkout) -> str:
-        """Return the full name of a reference; a commit is returned unchanged. A branch is preferred to a tag, as in
-        `git checkout`."""
-        if _COMMIT.fullmatch(wanted.reference):
-            return wanted.reference
-        if not wanted.reference:
-            found = _DEFAULT_BRANCH.search(await self.run("ls-remote", "--symref", "--", self.url, "HEAD"))
-            if found is None:
-                raise PortError("git", f"could not find default branch for repository: {self.url}")
-            return found[1]
-        name = wanted.reference.removeprefix("refs/")
-        answer = await self.run("ls-remote", "--", self.url, wanted.reference)
-        there = {line.partition("\t")[2] for line in answer.splitlines()}
-        candidates = (f"refs/{name}", f"refs/heads/{name}", f"refs/tags/{name}")
-        full = next((candidate for candidate in candidates if candidate in there), None)
-        if full is None:
-            words = f"repository does not contain ref {wanted.reference}, output: {answer!r}"
-            raise PortError("git", words, fault=Fault.NOT_FOUND)
-        return full
-
-    async def fetch(self, reference: str) -> str:
-        """Fetch a reference and return a name for it that git understands. Only one commit is fetched, or more if the
-        server cannot send single commits."""
-        for depth in (("--depth=1",), ()):
-            try:
-                await self.run("fetch", "--quiet", *depth, "--no-tags", "--", "origin", reference)
-            except PortError as error:
-                if not any(words in error.message for words in _WHOLE_ONLY):
-                    raise
-            else:
-                return "FETCH_HEAD"
-        await self.run("fetch", "--quiet", "--tags", "--", "origin", "+refs/heads/*:refs/remotes/origin/*")
-        return reference
-
-    async def run(self, *arguments: str) -> str:
-        """Run git and return its output. Raises PortError with git's error message."""
-        command = ("git", *arguments)
-        try:
-            async with trio.open_nursery() as nursery:
-                process = await nursery.start(
-                    partial(
-                        trio.run_process, command, cwd=self._directory, env=self._environment(), check=False,
-                        stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True, deliver_cancel=_kill,
-                    )
-                )  # fmt: skip
-                said: list[str] = []
-                nursery.start_soon(_read, process.stderr, said)
-                output: list[str] = []
-                await _read(process.stdout, output)
-        except* FileNotFoundError as errors:
-            raise PortError("git", "git is not installed on this host", fault=Fault.NOT_IMPLEMENTED) from errors
-        if process.returncode:
-            words = f"failed to fetch remote {self.url}: git stderr:\n{said[0]}: exit status {process.returncode}"
-            raise PortError("git", words)
-        return output[0]
-
-    def _environment(self) -> dict[str, str]:
-        """With `-i`, ssh does not try the keys of the host's root, but only the client's agent."""
-        unchecked = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
-        proxies = [name for each in _PROXIES for name in (each, each.upper())]
-        settings = {"http.lowSpeedLimit": "1000", "http.lowSpeedTime": str(SILENCE_S), "safe.directory": "*"}
-        if self._authorization:
-            parts = urlsplit(self.url)
-            settings[f"http.{parts.scheme}://{parts.netloc}/.extraheader"] = f"Authorization: {self._authorization}"
-        own = {
-            "PATH": os.environ.get("PATH", os.defpath),
-            "LC_ALL": "C",
-            "HOME": "/dev/null",
-            "GIT_CEILING_DIRECTORIES": os.path.dirname(os.path.realpath(self._directory)),
-            "GIT_CONFIG_NOSYSTEM": "1",
-            "GIT_CONFIG_GLOBAL": "/dev/null",
-            "GIT_ALLOW_PROTOCOL": "http:https:ssh:git",  # not the repositories of the host
-            "GIT_TERMINAL_PROMPT": "0",
-            "GIT_SSH_COMMAND": f"ssh -F /dev/null -i /dev/null -o ConnectTimeout={SILENCE_S} {unchecked}",
-            "GIT_CONFIG_COUNT": str(len(settings)),
-            **{name: os.environ[name] for name in proxies if name in os.environ},
-        }
-        for number, (name, value) in enumerate(settings.items()):
-            own |= {f"GIT_CONFIG_KEY_{number}": name, f"GIT_CONFIG_VALUE_{number}": value}
-        return own | ({"SSH_AUTH_SOCK": self._repository.agent} if self._repository.agent else {})
-
-
-async def _kill(process: trio.Process) -> None:
-    """Kill git and the transports that it started."""
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
-
-
-async def _read(stream: trio.abc.ReceiveStream, into: list[str]) -> None:
-    """Read a stream to its end and keep the first mebibyte."""
-    kept = bytearray()
-    async for data in stream:
-        kept += data[: _OUTPUT_BYTES_MAX - len(kept)]
-    into.append(kept.decode(errors="replace").strip())
+def _host_trees() -> list[Bind]:
+    """Return what git and ssh need of the host. Raises PortError if there is no git."""
+    git, ssh = shutil.which("git"), shutil.which("ssh")
+    if git is None:
+        raise PortError("git", "git is not installed on this host", fault=Fault.NOT_IMPLEMENTED)
+    programs = set(_PROGRAM_DIRECTORIES)
+    for program in filter(None, (git, ssh)):
+        for path in (Path(program), Path(program).resolve()):
+            if not any(map(path.is_relative_to, _PROGRAM_DIRECTORIES)):  # It has a prefix of its own.
+                programs.add(str(path.parent))
+                programs.update(str(path.parent.parent / name) for name in ("lib", "libexec", "share", "ssl"))
+    return [
+        *(Bind(path, target=path, optional=True, executable=True) for path in sorted(programs)),
+        *(Bind(path, target=path, optional=True) for path in _SETTINGS),
+        Bind("/dev/null", target="/dev/null", is_device=True, writable=True),
+        Bind("/dev/urandom", target="/dev/urandom", is_device=True),
+    ]
 
 
 def _without_credentials(url: str) -> tuple[str, str]:
@@ -180,20 +95,3 @@ def _without_credentials(url: str) -> tuple[str, str]:
     user, _, host = parts.netloc.rpartition("@")
     encoded = base64.b64encode(unquote(user if ":" in user else f"{user}:").encode()).decode()
     return urlunsplit(parts._replace(netloc=host)), f"basic {encoded}"
-
-
-def _set_times(directory: str, time_ns: int) -> None:
-    for folder, folders, files in os.walk(directory):
-        for name in (*folders, *files):
-            os.utime(f"{folder}/{name}", ns=(time_ns, time_ns), follow_symlinks=False)
-
-
-def _remove_git(directory: str, keep: bool) -> None:
-    """Remove all of `.git`, or only the files that differ between two checkouts of the same commit."""
-    if not keep:
-        shutil.rmtree(f"{directory}/.git", ignore_errors=True)
-        return
-    for name in ("FETCH_HEAD", "ORIG_HEAD", "logs"):
-        with suppress(FileNotFoundError, NotADirectoryError):
-            path = f"{directory}/.git/{name}"
-            shutil.rmtree(path) if os.path.isdir(path) else os.unlink(path)

@@ -15,6 +15,9 @@ from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.log_subject import LogSubject
 
+ConfirmPid = Callable[[ContainerID, int], Awaitable[None]]
+"""Raises PortError with ESRCH unless the pid still belongs to the container."""
+
 
 class RootFilesystem(msgspec.Struct, frozen=True, kw_only=True):
     """An overlay to mount as the container's root, in the container's own mount namespace. Without lowers, `upper` is

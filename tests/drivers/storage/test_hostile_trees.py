@@ -14,7 +14,7 @@ import pytest
 
 from engine.build.keys import Selection
 from engine.drivers.linux.storage import packets
-from engine.drivers.linux.storage.layers import inherit_directories
+from engine.drivers.linux.storage.inheritance import inherit
 from engine.drivers.linux.storage.spilling import Table
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tasks.measuring import tree_size
@@ -102,4 +102,4 @@ def test_an_attribute_that_cannot_be_inherited_fails_the_layer(tmp_path: Path, m
     os.setxattr(tmp_path / "lower", "user.note", b"1")
     monkeypatch.setattr(os, "setxattr", full)
     with pytest.raises(OSError, match="full"):
-        inherit_directories(str(tmp_path), (str(tmp_path / "lower"),))
+        inherit(str(tmp_path / "diff"), b".", (str(tmp_path / "lower"),))

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import random
 import stat
-import subprocess
-import sys
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from engine.build.keys import Selection
 from engine.drivers.linux.storage import packets, spilling, workers
@@ -89,14 +88,14 @@ async def built(root: Path) -> tuple[object, ...]:
         assert await trees.common_file((BASE,), (CONTEXT,)) == "d/0000"
         return digests, await trees.pack(STEP, unclaimed), await trees.usages([CONTEXT])
     finally:
-        await storage.workers.retire(idle_s=0)
+        await storage.workers.launcher.retire(idle_s=0)
 
 
 @pytest.mark.root
 async def test_a_layer_is_the_same_if_every_table_spills(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     in_memory = await built(tmp_path / "memory")
-    smaller = f"import {spilling.__name__} as s; s.MEMORY_BYTES_MAX, s.NAMES_MAX = 0, 1; main()"
-    monkeypatch.setattr(workers, "_BOOT", workers._BOOT.replace("main()", smaller))
+    for name, task in workers.TASKS.items():
+        monkeypatch.setitem(workers.TASKS, name, replace(task, imports=(*task.imports, "tests.support.always_spill")))
     assert await built(tmp_path / "disk") == in_memory
 
 
@@ -108,10 +107,3 @@ async def test_a_sender_cannot_fill_the_memory_of_the_worker(tmp_path: Path) -> 
         await trees.synchronize(NEXT, None, Sender(unfinished))
     with pytest.raises(PortError, match="are too large"):
         await trees.synchronize(NEXT, None, Sender([entry("f", xattrs={b"user.a": bytes(ENTRY_BYTES_MAX)})]))
-
-
-@pytest.mark.root
-def test_nothing_is_imported_inside_a_container(tmp_path: Path) -> None:
-    """CVE-2019-14271. The import would fail in this empty root."""
-    script = f"from {spilling.__name__} import *; os.chroot('{tmp_path}'); Table()[b''] = bytes(MEMORY_BYTES_MAX)"
-    subprocess.run((sys.executable, "-c", script), check=True)

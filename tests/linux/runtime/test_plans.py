@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
 import pytest
 
 from engine.drivers.linux.runtime import cgroup_plan
 from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rules
 from engine.drivers.linux.runtime.host import Hierarchy, HostFacts
 from engine.drivers.linux.runtime.mount_options import mount_entry
-from engine.drivers.linux.runtime.users import read_merged, resolve_identity
-from engine.errors import Fault, PortError
+from engine.drivers.linux.sandbox.protocol import TaskError
+from engine.drivers.linux.storage.tasks.users import resolve_user
+from engine.errors import Fault
 from tests.support.containers import GROUP, PASSWD
 
 V2 = HostFacts(version=2, unified="/cg", controllers=frozenset({"memory", "cpu", "pids", "io"}), memory_swap=True)
@@ -90,7 +88,7 @@ def read(path: str) -> bytes:
     ],
 )
 def test_users_are_found_as_docker_finds_them(user: str, groups: tuple[str, ...], expected: tuple[object, ...]) -> None:
-    found = resolve_identity(user, groups, read)
+    found = resolve_user(user, groups, read)
     assert (found.uid, found.gid, found.additional_gids, found.home) == expected
 
 
@@ -103,26 +101,6 @@ def test_users_are_found_as_docker_finds_them(user: str, groups: tuple[str, ...]
     ],
 )
 def test_unknown_users_are_refused_in_dockers_words(user: str, words: str) -> None:
-    with pytest.raises(PortError, match=words) as caught:
-        resolve_identity(user, (), read)
-    assert caught.value.fault is Fault.INVALID
-
-
-@pytest.mark.root
-def test_layers_are_merged_with_whiteouts_and_links_inside_the_root(tmp_path: Path) -> None:
-    upper, middle, lowest = (tmp_path / name for name in ("upper", "middle", "lowest"))
-    for layer in (upper, middle, lowest):
-        (layer / "etc").mkdir(parents=True)
-    (lowest / "etc/passwd").write_text("low")
-    (lowest / "etc/group").write_text("group")
-    layers = [str(upper), str(middle), str(lowest)]
-    assert read_merged(layers, "/etc/passwd") == b"low"
-    os.mknod(middle / "etc/group", 0o020000, 0)
-    assert read_merged(layers, "/etc/group") == b""
-    (upper / "etc/passwd").symlink_to("/../../run/users")
-    assert read_merged(layers, "/etc/passwd") == b""
-    (lowest / "run").mkdir()
-    (lowest / "run/users").write_text("linked")
-    assert read_merged(layers, "/etc/passwd") == b"linked"
-    (upper / "etc/loop").symlink_to("loop")
-    assert read_merged(layers, "/etc/loop") == b""
+    with pytest.raises(TaskError, match=words) as caught:
+        resolve_user(user, (), read)
+    assert Fault(caught.value.fault) is Fault.INVALID

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import tracemalloc
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,12 +13,21 @@ import trio
 from msgspec.structs import replace
 
 from engine.drivers.linux.runtime.users import REST_NS, LinuxIdentities
+from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.errors import PortError
 from tests.support.containers import RuntimeFixture
+from tests.support.processes import children
 
 pytestmark = pytest.mark.root
 NOWHERE = RootFilesystem(lowers=(), upper="", work="")
+
+
+@contextlib.contextmanager
+def exhausted(limiter: trio.CapacityLimiter) -> Iterator[None]:
+    limiter.acquire_on_behalf_of_nowait("the test")
+    yield
+    limiter.release_on_behalf_of("the test")
 
 
 def write_passwd(pid: int, uid: int) -> None:
@@ -28,7 +39,7 @@ def write_passwd(pid: int, uid: int) -> None:
 async def test_a_user_is_read_again_only_when_the_files_have_changed(port: RuntimeFixture) -> None:
     """EXE-03: a change is noticed immediately."""
     limiter = trio.CapacityLimiter(1)
-    identities = LinuxIdentities(limiter)
+    identities = LinuxIdentities(Launcher(), limiter)
     pid = await port.runtime.start(port.launch("sleep", "60"))
     write_passwd(pid, 11)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
@@ -36,7 +47,7 @@ async def test_a_user_is_read_again_only_when_the_files_have_changed(port: Runti
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 22
     await trio.sleep(1.1 * REST_NS / 1e9)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 22
-    async with limiter:  # no thread can read now
+    with exhausted(limiter):  # no worker can start now
         assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).home == "/home/22"
         write_passwd(pid, 33)
         with trio.move_on_after(0.1) as waiting:
@@ -48,7 +59,7 @@ async def test_a_user_is_read_again_only_when_the_files_have_changed(port: Runti
 async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, tmp_path: Path) -> None:
     """Their file system may be a server that does not respond."""
     limiter = trio.CapacityLimiter(1)
-    identities = LinuxIdentities(limiter)
+    identities = LinuxIdentities(Launcher(), limiter)
     passwd = tmp_path / "passwd"
     passwd.write_text("ahab:x:11:7::/:/bin/sh\n")
     launch = port.launch("sleep", "60")
@@ -57,7 +68,7 @@ async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, t
     pid = await port.runtime.start(launch)
     await trio.sleep(1.1 * REST_NS / 1e9)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
-    async with limiter:
+    with exhausted(limiter):
         with trio.move_on_after(0.1) as waiting:
             await identities.resolve("ahab", (), NOWHERE, pid=pid)
         assert waiting.cancelled_caught
@@ -66,7 +77,7 @@ async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, t
 @pytest.mark.parametrize("kind", ["directory", "fifo", "device"])
 async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind: str) -> None:
     """The container can create any kind of file there, and health checks read it repeatedly: no descriptor may leak."""
-    identities = LinuxIdentities(trio.CapacityLimiter(1))
+    identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     pid = await port.runtime.start(port.launch("sleep", "60"))
     path = f"/proc/{pid}/root/etc/passwd"
     Path(path).unlink(missing_ok=True)
@@ -83,7 +94,7 @@ async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind
 
 
 async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: RuntimeFixture) -> None:
-    identities = LinuxIdentities(trio.CapacityLimiter(1))
+    identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     pid = await port.runtime.start(port.launch("sleep", "60"))
     lines = (f"long:x:{'9' * 23}:7::/:/bin/sh", f"longer:x:{'9' * 5000}:7::/:/bin/sh", "ahab:x:11:7::/:/bin/sh")
     Path(f"/proc/{pid}/root/etc/passwd").write_text("\n".join(lines))
@@ -94,7 +105,7 @@ async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: Runti
 
 
 async def test_a_container_that_has_written_its_users_does_not_get_those_of_its_image(tmp_path: Path) -> None:
-    identities = LinuxIdentities(trio.CapacityLimiter(1))
+    identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     rootfs = RootFilesystem(lowers=(str(tmp_path / "lower"),), upper=str(tmp_path / "upper"), work="")
     (tmp_path / "upper").mkdir()
     for uid, layer in enumerate(("lower", "upper"), 7):
@@ -103,8 +114,8 @@ async def test_a_container_that_has_written_its_users_does_not_get_those_of_its_
         assert (await identities.resolve("ahab", (), rootfs)).uid == uid
 
 
-async def test_a_long_passwd_costs_the_engine_no_more_memory_than_its_size(tmp_path: Path) -> None:
-    identities = LinuxIdentities(trio.CapacityLimiter(1))
+async def test_a_long_passwd_costs_the_engine_no_memory(tmp_path: Path) -> None:
+    identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     (tmp_path / "lower/etc").mkdir(parents=True)
     (tmp_path / "upper").mkdir()
     size = (tmp_path / "lower/etc/passwd").write_text("a:x:1:1\n" * 100_000 + "ahab:x:11:7::/:\n")
@@ -112,6 +123,44 @@ async def test_a_long_passwd_costs_the_engine_no_more_memory_than_its_size(tmp_p
     tracemalloc.start()
     try:
         assert (await identities.resolve("ahab", (), rootfs)).uid == 11
-        assert tracemalloc.get_traced_memory()[1] < size + (9 << 20)
+        assert tracemalloc.get_traced_memory()[1] < size
     finally:
         tracemalloc.stop()
+
+
+async def test_layers_are_merged_with_whiteouts_and_links_inside_the_root(tmp_path: Path) -> None:
+    identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
+    upper, middle, lowest = (tmp_path / name for name in ("upper", "middle", "lowest"))
+    for layer in (upper, middle, lowest):
+        (layer / "etc").mkdir(parents=True)
+    (lowest / "etc/passwd").write_text("ahab:x:7:7::/:\n")
+    (lowest / "etc/group").write_text("crew:x:9:ahab\n")
+    (lowest / "run").mkdir()
+    (lowest / "run/users").write_text("ahab:x:8:8::/:\n")
+    rootfs = RootFilesystem(lowers=(str(middle), str(lowest)), upper=str(upper), work="")
+    assert (await identities.resolve("ahab", (), rootfs)).additional_gids == (7, 9)
+    os.mknod(upper / "etc/group", 0o020000, 0)
+    assert (await identities.resolve("ahab", (), rootfs)).additional_gids == (7,)
+    (upper / "etc/passwd").symlink_to("/../../run/users")
+    assert (await identities.resolve("ahab", (), rootfs)).uid == 8
+    (upper / "etc/passwd").unlink()
+    (upper / "etc/passwd").symlink_to("passwd")
+    with pytest.raises(PortError, match="unable to find user ahab"):
+        await identities.resolve("ahab", (), rootfs)
+
+
+async def test_only_the_first_container_of_an_image_needs_a_worker(tmp_path: Path) -> None:
+    launcher = Launcher()
+    identities = LinuxIdentities(launcher, trio.CapacityLimiter(1))
+    for layer in ("image", "step", "first", "second"):
+        (tmp_path / layer).mkdir()
+    (tmp_path / "image/etc").mkdir()
+    (tmp_path / "image/etc/passwd").write_text("ahab:x:7:7::/:\n")
+    (tmp_path / "second/written").touch()
+    first = RootFilesystem(lowers=(f"{tmp_path}/image",), upper=f"{tmp_path}/first", work="")
+    second = RootFilesystem(lowers=(f"{tmp_path}/step", *first.lowers), upper=f"{tmp_path}/second", work="")
+    assert (await identities.resolve("ahab", (), first)).uid == 7
+    await launcher.retire(idle_s=0)
+    before = children()
+    assert (await identities.resolve("ahab", (), second)).uid == 7
+    assert not children() - before

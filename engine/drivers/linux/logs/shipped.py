@@ -15,7 +15,7 @@ from engine.aggregates.values.log_servers import LogServer
 from engine.aggregates.values.log_subject import tag
 from engine.drivers.linux.logs.log_driver import LinuxLogDriver
 from engine.drivers.linux.logs.servers import queue, server
-from engine.drivers.linux.storage.workers import import_path
+from engine.drivers.linux.sandbox.launcher import import_path
 from engine.drivers.ports.runtime import LogSpec
 
 WINDOW_BYTES = 1 << 20

@@ -12,9 +12,10 @@ from engine.drivers.linux.network.inspector import LinuxNetworkInspector
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.networks import LinuxNetworks
 from engine.drivers.linux.network.resolver import LinuxResolver
-from engine.drivers.linux.network.sandboxes import ConfirmPid, LinuxSandboxes
+from engine.drivers.linux.network.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel, NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
+from engine.drivers.ports.runtime import ConfirmPid
 
 if TYPE_CHECKING:
     from engine.drivers.linux.network.uplink import Uplink

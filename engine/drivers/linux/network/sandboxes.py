@@ -12,7 +12,7 @@ import contextlib
 import errno
 import os
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import trio
@@ -44,10 +44,8 @@ from engine.drivers.linux.network.nft_elements import Publication
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.userland_proxy import Relays
 from engine.drivers.ports.network import Join
+from engine.drivers.ports.runtime import ConfirmPid
 from engine.errors import Fault, PortError
-
-ConfirmPid = Callable[[ContainerID, int], Awaitable[None]]
-"""Raises PortError with ESRCH unless the pid still belongs to the container."""
 
 
 class _Held:

@@ -32,6 +32,7 @@ from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.manifest import Manifest, parse_manifest, render_manifest
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.reference import parse as parse_reference
+from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.archive_index import Archive, FoundImage, find_images
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
@@ -39,7 +40,7 @@ from engine.drivers.linux.storage.incoming import feed
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.speculative_unpack import EarlyLayers, Guess
 from engine.drivers.linux.storage.tar_writer import RECORD_END, header, padding
-from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.ports.storage import (
     BlobStore,
     Claim,
@@ -88,12 +89,13 @@ class LinuxImageArchives:
     ) -> tuple[LoadedImage, ...]:
         def found(member: dict[str, Any]) -> None:
             if guess is not None:
-                guess(member["file"], Digest(member["digest"]), plain=member["plain"])
+                guess(_file_of(directory, member), Digest(member["digest"]), plain=member["plain"])
 
         with self._temporary("load") as directory:
-            fields = {"directory": directory}
+            fields = {"directory": Bind(directory, writable=True)}
             received = await feed(self._workers, "receive_archive", fields, source, progress, found)
-            archive = Archive(received["members"])
+            members = received["members"]
+            archive = Archive([{**member, "file": _file_of(directory, member)} for member in members])
             try:
                 images = await trio.to_thread.run_sync(find_images, archive, platforms, limiter=self._limiter)
             except Rejected as error:
@@ -105,7 +107,9 @@ class LinuxImageArchives:
     ) -> ImportedLayer:
         with self._temporary("import") as directory:
             path = f"{directory}/layer"
-            found = await feed(self._workers, "receive_layer", {"file": path}, source, progress)
+            with as_port_error("import"):
+                fields = {"file": new_output_file(path)}
+            found = await feed(self._workers, "receive_layer", fields, source, progress)
             await claim([Digest(found["digest"])])
             await self._adopt(path, Digest(found["digest"]))
         blob = Descriptor(media_type=LAYER_TAR, digest=Digest(found["digest"]), size=found["size"])
@@ -116,7 +120,8 @@ class LinuxImageArchives:
     ) -> Descriptor:
         with self._temporary("compress") as directory:
             path = f"{directory}/layer"
-            fields = {"file": path, "codec": codec.name, "level": codec.level}
+            with as_port_error("compress"):
+                fields = {"file": new_output_file(path), "codec": codec.name, "level": codec.level}
             found = await feed(self._workers, "compress_layer", fields, self._blobs.stream(blob), progress)
             await claim([Digest(found["digest"])])
             await self._adopt(path, Digest(found["digest"]))
@@ -199,6 +204,11 @@ class LinuxImageArchives:
             yield directory
         finally:
             self._places.discard(directory)
+
+
+def _file_of(directory: str, member: Mapping[str, Any]) -> str:
+    """A worker names a file only by its number, so it cannot make the engine open another one."""
+    return f"{directory}/{int(member.get('number', -1))}"
 
 
 def _described(body: bytes, said: Descriptor | None) -> Descriptor:

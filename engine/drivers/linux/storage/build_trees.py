@@ -15,9 +15,7 @@ import io
 import json
 import os
 import stat
-import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -28,20 +26,21 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build import operations
 from engine.build.keys import Selection
+from engine.drivers.linux.sandbox.launcher import PIPE
+from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.incoming import exchange, feed, save
 from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id, inherit_directories
+from engine.drivers.linux.storage.layers import LayerMeta, LinuxLayerStore, boot_id
 from engine.drivers.linux.storage.lent_parts import discard_part, lend
-from engine.drivers.linux.storage.measuring import as_data, tree_sizes
+from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.part_durability import names_in, recover_parts, settle_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.rootfs import make_init_layer
 from engine.drivers.linux.storage.secret_directory import open_secret_directory
-from engine.drivers.linux.storage.stubs import remove_stubs
-from engine.drivers.linux.storage.trees import IMPLIED, LAYER_ROOT_MODE
-from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE
+from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, SecretDirectory, Tree
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
@@ -93,8 +92,9 @@ class LinuxBuildTrees:
         with as_port_error("seal step"):
             directory = self._places.built(part)
             if stubs:
-                remove = partial(remove_stubs, f"{directory}/diff", tuple(stubs), with_parents=with_parents)
-                await trio.to_thread.run_sync(remove, limiter=self._limiter)
+                await self._run(
+                    "remove_stubs", {"upper": _files_of(directory), "paths": stubs, "with_parents": with_parents}
+                )
             self._places.discard(f"{directory}/work")
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
@@ -179,27 +179,38 @@ class LinuxBuildTrees:
         lowers = self.directories(below)
         async with self._making(part, lowers) as directory:
             given = {
-                "lowers": lowers,
-                "upper": f"{directory}/diff",
-                "work": f"{directory}/work",
-                "sources": [self.directories(source) for source in sources],
+                # Volatile, because an unfinished tree is not used again after a power failure.
+                "target": Overlay(lowers, f"{directory}/diff", f"{directory}/work", volatile=True),
+                "upper": _files_of(directory) if lowers else None,
+                "sources": [self._overlay(source) for source in sources],
                 "actions": [_described(action) for action in actions],
             }
             await self._run("edit_tree", given)
 
     async def receive(self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None) -> None:
         async with self._making(part, ()) as directory:
-            await feed(self._workers, "receive_tree", {"directory": f"{directory}/diff"}, archive, progress)
+            await feed(self._workers, "receive_tree", {"directory": _files_of(directory)}, archive, progress)
 
     async def synchronize(
         self, part: Part, previous: Part | None, peer: Peer, progress: Progress | None = None
     ) -> Received:
-        before = f"{self._places.built(previous)}/diff" if previous else ""
-        if before and not os.path.isdir(before):
+        before = self._places.built(previous) if previous else ""
+        if before and not os.path.isdir(f"{before}/diff"):
             before = ""
         async with self._making(part, ()) as directory:
-            fields = {"directory": f"{directory}/diff", "previous": before, "listing": _RECEIVED}
+            with as_port_error("receive files"):
+                listing = new_output_file(f"{directory}/{_RECEIVED}")
+            fields = {"directory": _files_of(directory), "listing": listing, "previous": "", "previous_listing": ""}
+            if before:  # Unchanged files become hard links.
+                fields["directory"] = Bind(f"{directory}/diff", writable=True, shared_parent=self._places.builds)
+                fields["previous"] = Bind(f"{before}/diff", writable=True, shared_parent=self._places.builds)
+                fields["previous_listing"] = Bind(f"{before}/{_RECEIVED}")
             outcome = await exchange(self._workers, "receive_files", fields, peer, progress)
+            with as_port_error("receive files"):
+                if (
+                    before and outcome["unchanged"] and os.path.getsize(listing.source)
+                ):  # only times of directories differ
+                    os.replace(listing.source, f"{before}/{_RECEIVED}")
         if outcome["unchanged"]:
             await self.discard(part)
         return Received(
@@ -210,14 +221,11 @@ class LinuxBuildTrees:
         )
 
     async def send(self, tree: Tree, peer: Peer) -> None:
-        await exchange(self._workers, "send_files", {"place": self._place(), "lowers": self.directories(tree)}, peer)
+        await exchange(self._workers, "send_files", {"tree": self._overlay(tree)}, peer)
 
     async def archive(self, tree: Tree) -> AsyncGenerator[bytes, None]:
-        fields = {"place": self._place(), "lowers": self.directories(tree)}
-        async with self._workers.start(
-            "archive_tree", fields, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
-        ) as worker:
-            output = worker.process.stdout
+        async with self._workers.start("archive_tree", {"tree": self._overlay(tree)}, stdout=PIPE) as worker:
+            output = worker.stdout
             assert output is not None, "it was asked for"
             while chunk := await output.receive_some(1 << 20):
                 yield bytes(chunk)
@@ -245,13 +253,11 @@ class LinuxBuildTrees:
         if not selections:
             return ()
         noted = len(tree) == 1 and os.path.exists(f"{next(self._paths(tree))[: -len('/diff')]}/{_RECEIVED}")
-        given = {
-            "lowers": self.directories(tree), "noted": noted, "selections": msgspec.to_builtins(selections)
-        }  # fmt: skip
-        return tuple([found["digest"] for found in await self._run("digest_tree", given)])
+        fields = {"tree": self._overlay(tree), "noted": noted, "selections": msgspec.to_builtins(selections)}
+        return tuple(await self._run("digest_tree", fields))
 
     async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
-        given = {"lowers": self.directories(tree), "paths": list(paths), "offset": offset, "length": length}
+        given = {"tree": self._overlay(tree), "paths": list(paths), "offset": offset, "length": length}
         found = await self._run("read_tree", given)
         return {path: base64.b64decode(one["data"]) for path, one in zip(paths, found, strict=True) if not one["error"]}
 
@@ -285,36 +291,35 @@ class LinuxBuildTrees:
             self._places.discard(directory)
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
-        given = {"lowers": self.directories(tree), "path": path, "inside": inside, "pattern": pattern}
+        given = {"tree": self._overlay(tree), "path": path, "inside": inside, "pattern": pattern}
         encoded = await self._run("list_entries", given)
         entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
     async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
-        given = {"lowers": self.directories(tree), "statements": msgspec.to_builtins(statements)}
+        given = {"tree": self._overlay(tree), "statements": msgspec.to_builtins(statements)}
         async with self._making(part, ()) as directory:
-            await self._run("attest_tree", {**given, "directory": f"{directory}/diff"})
+            await self._run("attest_tree", {**given, "directory": _files_of(directory)})
 
     async def common_file(self, first: Tree, second: Tree) -> str:
-        return str(await self._run("common_file", {"trees": [self.directories(first), self.directories(second)]}))
+        return str(await self._run("common_file", {"trees": [self._overlay(first), self._overlay(second)]}))
 
     async def archive_time(self, part: Part) -> int:
-        return int(await self._run("newest_in_archive", {"directory": self.directories((part,))[0]}))
+        return int(await self._run("newest_in_archive", {"directory": self._overlay((part,))}))
 
     async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
-        given = {"lower": self.directories(lower), "upper": self.directories(upper)}
-        async with self._making(part, given["upper"]) as directory:
-            await self._run("subtract_tree", {**given, "directory": f"{directory}/diff"})
+        merged = self._overlay(upper)
+        layers = [Bind(path) for path in self.directories(lower)]
+        async with self._making(part, merged.lowers) as directory:
+            await self._run("subtract_tree", {"lower": layers, "upper": merged, "directory": _files_of(directory)})
 
     async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
         """Unpacks the blob a second time, because only parts lend their files."""
         lowers = self.directories((layer,))
         async with self._making(part, lowers) as directory, self._tasks:
-            fields = {"directory": f"{directory}/diff", "expects": "", "hashed": False, "below": None}
-            fields["implied"] = f"{directory}/{IMPLIED}"
             with as_port_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
-                await self._workers.run_next("unpack", fields, data=blob.fileno())
-                await trio.to_thread.run_sync(inherit_directories, directory, lowers, limiter=self._limiter)
+                await self._layers.trees.unpack(blob.fileno(), directory)
+                await self._layers.trees.inherit_directories(directory, lowers)
                 _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
@@ -327,14 +332,12 @@ class LinuxBuildTrees:
                 return known
         with as_port_error("pack layer"):
             destination = self._places.new_temporary("diff")
-        fields: dict[str, object] = {
-            "upper": f"{self._places.built(part)}/diff",
-            "lowers": [],
-            "destination": destination,
-            "latest_s": latest_s,
-        }
+            output = new_output_file(destination)
+        upper = Bind(f"{self._places.built(part)}/diff")
         try:
-            found = await self._run("diff_archive", fields, fields)
+            found = await self._run(
+                "diff_archive", {"upper": upper, "lowers": [], "destination": output, "latest_s": latest_s}
+            )
             digest = Digest(found["digest"])
             await claim([digest])
             with as_port_error("pack layer"):
@@ -422,24 +425,17 @@ class LinuxBuildTrees:
 
     # -- workers -------------------------------------------------------------------------------------------------------
 
-    async def _run(self, task: str, given: Mapping[str, Any], small: Mapping[str, Any] | None = None) -> Any:
-        """Run a task in a worker that stays for the next one. Large fields are passed through a file in memory. small:
-        fields that tasks of other modules take as arguments."""
-        async with self._tasks:
-            data = as_data(given)
-            try:
-                return await self._workers.run_next(task, {"place": self._place(), **(small or {})}, data=data)
-            finally:
-                os.close(data)
+    def _overlay(self, tree: Tree) -> Overlay:
+        return Overlay(self.directories(tree))
 
-    def _place(self) -> str:
-        """Return an empty directory for mounts. All workers use the same one, each in its own mount namespace."""
-        place = f"{self._places.builds}/mounts"
-        if not os.path.isdir(place):
-            with as_port_error("build"):
-                os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
-                os.mkdir(place, 0o700)
-        return place
+    async def _run(self, task: str, fields: Mapping[str, object]) -> Any:
+        async with self._tasks:
+            return await self._workers.run(task, fields)
+
+
+def _files_of(directory: str) -> Bind:
+    """Return the files in a part's directory, for a task that writes them."""
+    return Bind(f"{directory}/diff", writable=True)
 
 
 def _root_of(lowers: Sequence[str]) -> tuple[int, int, int]:

@@ -1,6 +1,7 @@
 """Copies trees: content, owner, modes, times, xattrs, hard links. Standard library only, because workers import it.
 
-A target that containers can change must be confined (confined.py). Shares blocks if the file system supports it.
+A target that containers can change must be on a mount that follows no links.
+ Shares blocks if the file system supports it.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import os
 import stat
 from collections.abc import Callable, Iterator
 
+from engine.drivers.linux.sandbox.protocol import IdMaps, IdRanges, TaskError
 from engine.drivers.linux.storage.unpack import remove_tree
-from engine.drivers.linux.storage.worker import shifted
 from engine.drivers.linux.storage.xattrs import OVERLAY_PREFIX, is_private
 
 _COPY_BYTES = 1 << 26
@@ -21,22 +22,30 @@ _SMALL_BYTES = 32 << 10
 
 
 class Copy:
-    """links: where files with several names were copied to, by inode. id_map: changes the owners of the copy; None
-    keeps them. mount: the target's path from `confined`, in which the kernel gives paths from its top.
-    is_layer: also copy the overlay's own xattrs, which mark opaque directories."""
+    """The settings and the state of one copy.
 
-    def __init__(
-        self, id_map: dict[str, list[tuple[int, int, int]]] | None = None, mount: str = "", *, is_layer: bool = False
-    ) -> None:
+    Args:
+        id_map: Changes the owners of the copy; None keeps them.
+        is_layer: Also copy the overlay's own xattrs, which mark opaque directories.
+    """
+
+    def __init__(self, id_map: IdMaps | None = None, *, is_layer: bool = False) -> None:
         self.is_layer = is_layer
-        self.mount = mount
         self.links: dict[tuple[int, int], str] = {}
+        """Where files with several names were copied to, by inode."""
         self._id_map = id_map
 
     def owner(self, found: os.stat_result) -> tuple[int, int]:
         if self._id_map is None:
             return found.st_uid, found.st_gid
-        return shifted(self._id_map["uids"], found.st_uid), shifted(self._id_map["gids"], found.st_gid)
+        return _host_id(self._id_map["uids"], found.st_uid), _host_id(self._id_map["gids"], found.st_gid)
+
+
+def _host_id(ranges: IdRanges, inside: int) -> int:
+    for first, outside, size in ranges:
+        if first <= inside < first + size:
+            return outside + inside - first
+    raise TaskError("invalid", f"Container ID {inside} cannot be mapped to a host ID")
 
 
 def copy_tree(source: str, target: str, *, missing: bool = False) -> None:
@@ -139,7 +148,7 @@ def _copy_one(source: int, target: int, name: str, found: os.stat_result, copy: 
     _copy_attributes(here, there, found, copy, follow=False)
     if found.st_nlink > 1:
         # Store the path, because a closed fd's number can be reused for another directory.
-        copy.links[found.st_dev, found.st_ino] = copy.mount + os.readlink(f"/proc/self/fd/{target}") + "/" + name
+        copy.links[found.st_dev, found.st_ino] = os.readlink(f"/proc/self/fd/{target}") + "/" + name
 
 
 def copy_content(

@@ -12,6 +12,8 @@ import logging
 import os
 
 from engine.config.daemon import ConfigError
+from engine.drivers.linux.sandbox.launcher import SandboxError
+from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
@@ -73,14 +75,27 @@ async def _what_works(data_root: str) -> str:
 
 
 async def _trouble_with_overlay(data_root: str) -> str:
+    """Return the reason why no overlay can be mounted on the data root, or ""."""
     places = Places(data_root)
     with as_port_error("storage driver"):
         directory = places.new_temporary("probe")
-        os.mkdir(directory, 0o700)
+        lower, upper, work = (f"{directory}/{name}" for name in ("lower", "upper", "work"))
+        for path in (directory, lower, upper, work):
+            os.mkdir(path, 0o700)
+        os.mknod(f"{lower}/hidden")
+    workers = Workers()
     try:
-        return str(await Workers().run("probe_overlay", {"directory": directory}))
+        await workers.run(
+            "probe_overlay", {"merged": Overlay((lower,), upper, work), "upper": Bind(upper, writable=True)}
+        )
+    except SandboxError:
+        raise
+    except PortError as error:
+        return os.strerror(error.errno).lower()
     finally:
+        await workers.launcher.retire(idle_s=0)
         places.discard(directory)
+    return ""
 
 
 def _mark(data_root: str) -> str:

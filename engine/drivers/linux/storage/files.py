@@ -6,37 +6,42 @@ Owns the engine's side: streaming between a worker's pipes and the caller, with 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
-import subprocess
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from engine.aggregates.values.id_map import IdMap
-from engine.drivers.linux.storage.errors import as_port_error
-from engine.drivers.linux.storage.paths import Places
-from engine.drivers.linux.storage.workers import Workers, id_map_fields
-from engine.drivers.ports.storage import FilesRoot, PathStat
+from engine.drivers.linux.sandbox.launcher import PIPE
+from engine.drivers.linux.sandbox.trees import Bind, OpenFile, Overlay, encode_id_map
+from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.ports.runtime import ConfirmPid
+from engine.drivers.ports.storage import FilesMount, FilesRoot, PathStat
+from engine.errors import Fault, PortError
 
 _CHUNK = 256 << 10
 
 
 class LinuxFiles:
-    """See engine/drivers/ports/storage.py, Files."""
+    """See engine/drivers/ports/storage.py, Files.
 
-    def __init__(self, places: Places, workers: Workers, id_map: IdMap | None = None) -> None:
-        self._places = places
+    Args:
+        confirm_pid: None if the caller itself keeps pids from being used again, as the parent of the processes.
+    """
+
+    def __init__(self, workers: Workers, id_map: IdMap | None = None, confirm_pid: ConfirmPid | None = None) -> None:
         self._workers = workers
         self._id_map = id_map
+        self._confirm_pid = confirm_pid
 
     async def stat(self, root: FilesRoot, path: str) -> PathStat:
-        with self._tree(root) as tree:
+        async with self._tree(root, writable=False) as tree:
             return PathStat(**await self._workers.run("stat", {**tree, "path": path}))
 
     def archive(self, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
-        return self._stream("archive", root, {"path": path})
+        return self._stream("archive", root, path)
 
     def export(self, root: FilesRoot) -> AsyncGenerator[bytes, None]:
-        return self._stream("export", root, {})
+        return self._stream("export", root, "/")
 
     async def extract(
         self,
@@ -47,53 +52,69 @@ class LinuxFiles:
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
     ) -> None:
-        wishes = {"path": path, "keep_directories": no_overwrite_dir_non_dir, "copy_uid_gid": copy_uid_gid}
-        with self._tree(root) as tree:
-            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL}
-            async with self._workers.start("extract", {**tree, **wishes, "user": root.user}, **pipes) as worker:
+        options = {"keep_directories": no_overwrite_dir_non_dir, "copy_uid_gid": copy_uid_gid, "user": root.user}
+        async with self._tree(root, writable=True) as tree:
+            async with self._workers.start("extract", {**tree, **options, "path": path}, stdin=PIPE) as worker:
                 await worker.ready()
                 await worker.feed(archive)
                 await worker.outcome()
 
-    async def _stream(self, task: str, root: FilesRoot, fields: dict[str, Any]) -> AsyncGenerator[bytes, None]:
-        with self._tree(root) as tree:
-            pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
-            async with self._workers.start(task, {**tree, **fields}, **pipes) as worker:
+    async def _stream(self, task: str, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
+        async with self._tree(root, writable=False) as tree:
+            async with self._workers.start(task, {**tree, "path": path}, stdout=PIPE) as worker:
                 await worker.ready()
-                stdout = worker.process.stdout
-                assert stdout is not None
-                while chunk := await stdout.receive_some(_CHUNK):
+                assert worker.stdout is not None, "PIPE was requested"
+                while chunk := await worker.stdout.receive_some(_CHUNK):
                     yield bytes(chunk)
                 await worker.outcome()
 
-    @contextlib.contextmanager
-    def _tree(self, root: FilesRoot) -> Iterator[dict[str, Any]]:
-        """Yield the fields that describe the tree to a worker. A stopped container gets a directory to mount it on."""
-        place = ""
-        if not root.pid:
-            with as_port_error("mount rootfs"):
-                place = self._places.new_temporary("mount")
-                os.mkdir(place, 0o700)
-        try:
+    @contextlib.asynccontextmanager
+    async def _tree(self, root: FilesRoot, *, writable: bool) -> AsyncIterator[dict[str, object]]:
+        """Yield the `FilesFields` (tasks/fields.py) of a container's tree."""
+        with contextlib.ExitStack() as stack:
+            process = await self._open_process(root, stack)
+            if root.pid and process is None:
+                raise PortError("copy", "container is not running", fault=Fault.CONFLICT)
             yield {
                 "container": root.called or root.container_id,
-                "pid": root.pid,
-                "lowers": root.rootfs.lowers,
-                "upper": root.rootfs.upper,
-                "work": root.rootfs.work,
-                "mounts": [
-                    [mount.source, mount.destination, mount.rw, mount.subpath, mount.lowers]
-                    for mount in root.mounts
-                    if not mount.optional or os.path.exists(mount.source)
-                ],
-                "readonly": root.readonly,
+                "process": process,
+                "with_mounts": bool(root.pid),
+                "root": _overlay(root, writable=writable),
+                "mounts": [(self._source(root, mount), mount.destination, mount.rw) for mount in root.mounts],
                 "working_directory": root.working_directory,
-                "running": root.running,
+                "readonly": root.readonly,
+                "writable": writable,
                 "withheld": root.withheld,
-                "place": place,
-                "id_map": id_map_fields(self._id_map if root.remapped else None),
             }
-        finally:
-            if place:
-                with contextlib.suppress(OSError):
-                    os.rmdir(place)  # the mount ended with the worker's namespace
+
+    async def _open_process(self, root: FilesRoot, stack: contextlib.ExitStack) -> OpenFile | None:
+        """Return /proc/PID of a running container, which keeps referring to that process; None if it has ended."""
+        pid = root.pid or root.running
+        if not pid:
+            return None
+        try:
+            fd = os.open(f"/proc/{pid}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            stack.callback(os.close, fd)
+            if self._confirm_pid is not None:
+                await self._confirm_pid(root.container_id, pid)
+        except (OSError, PortError) as error:
+            if error.errno not in (errno.ENOENT, errno.ESRCH):
+                raise
+            return None
+        return OpenFile(fd)
+
+    def _source(self, root: FilesRoot, mount: FilesMount) -> Bind | Overlay:
+        """The kernel protects what is read-only for the container, because a link in an archive may lead there."""
+        if mount.lowers:
+            return Overlay(mount.lowers, subpath=mount.subpath)
+        id_map = encode_id_map(self._id_map if root.remapped else None)
+        return Bind(mount.source, writable=mount.rw, subpath=mount.subpath, optional=mount.optional, id_map=id_map)
+
+
+def _overlay(root: FilesRoot, *, writable: bool) -> Overlay:
+    """To read without mounts, a read-only overlay that includes the upper layer is enough: it changes nothing, and also
+    works while the container runs. Mounts may need new mount points in the read-write layer, as at a start."""
+    rootfs = root.rootfs
+    if writable or root.mounts or root.working_directory:
+        return Overlay(rootfs.lowers, rootfs.upper, rootfs.work)
+    return Overlay((rootfs.upper, *rootfs.lowers))

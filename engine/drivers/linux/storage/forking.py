@@ -19,11 +19,11 @@ def run_all(jobs: Sequence[Job]) -> None:
     """Run jobs that only change files, in any order. Raises the OSError of one that failed."""
     count = max(1, min(len(jobs) // JOBS_PER_PROCESS_MIN, len(os.sched_getaffinity(0)), PROCESSES_MAX))
     own, *others = (jobs[len(jobs) * number // count : len(jobs) * (number + 1) // count] for number in range(count))
-    parent, children = os.getpid(), []
+    children = []
     try:
         for share in others:
             if not (child := os.fork()):
-                _run_as_child(share, parent)
+                _run_as_child(share)
             children.append(child)
         for job in own:
             job()
@@ -34,13 +34,12 @@ def run_all(jobs: Sequence[Job]) -> None:
         raise OSError(number, os.strerror(number))
 
 
-def _run_as_child(jobs: Sequence[Job], parent: int) -> NoReturn:
-    """The exit code is an errno. Ends early if the worker was killed."""
+def _run_as_child(jobs: Sequence[Job]) -> NoReturn:
+    """The exit code is an errno."""
     code = errno.EIO
     try:
         for job in jobs:
-            if os.getppid() == parent:
-                job()
+            job()
         code = 0
     except OSError as error:
         code = error.errno or code

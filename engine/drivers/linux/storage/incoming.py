@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Any
 import trio
 
 from engine.aggregates.values.ids import Digest
+from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.ports.build_trees import NewFile, Peer
 from engine.drivers.ports.storage import Progress
@@ -40,7 +40,7 @@ async def feed(
         if progress is not None:
             progress(done, 0)
 
-    async with workers.start(task, fields, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as worker:
+    async with workers.start(task, fields, stdin=PIPE) as worker:
         outcome: Any = None
         trouble: PortError | None = None
         async with trio.open_nursery() as nursery:
@@ -101,8 +101,8 @@ async def exchange(
             nursery.start_soon(speak, name=f"{task} speaks")
             nursery.start_soon(_listen, stream, peer, name=f"{task} listens")
             try:
-                outcome = await workers.run_next(task, fields, data=theirs.fileno(), on_progress=advance)
-                theirs.shutdown(socket.SHUT_WR)  # the worker stays, and would keep its descriptor open
+                outcome = await workers.run(task, fields, stdin=theirs.fileno(), on_progress=advance)
+                theirs.shutdown(socket.SHUT_WR)
                 await spoken.wait()
             except PortError as error:
                 trouble = error  # raised outside the nursery, which would wrap it in a group

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import stat
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
@@ -23,19 +22,16 @@ import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
-from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.storage.copying import copy_xattrs
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 from engine.drivers.linux.storage.speculative_unpack import GUESSES_MAX, EarlyLayers
-from engine.drivers.linux.storage.trees import IMPLIED, LAYER_ROOT_MODE, Tree, Trees
+from engine.drivers.linux.storage.trees import Tree, Trees
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.ports.storage import Layer, Progress, StorageInventory
 from engine.errors import Fault, PortError
 
 _DURABLE = "durable"
-_PATH_DIR = os.O_PATH | os.O_DIRECTORY
 
 
 class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,8 +72,8 @@ class LinuxLayerStore:
         self._whole = whole
         self._places = places
         self._limiter = limiter
-        self._trees = Trees(places, workers, spreading, limiter)
-        self.early = EarlyLayers(places, self._trees, at_most=0 if whole else GUESSES_MAX)
+        self.trees = Trees(places, workers, spreading, limiter)
+        self.early = EarlyLayers(places, self.trees, at_most=0 if whole else GUESSES_MAX)
         self._under_way: dict[ChainID, _Unpacking] = {}
         self._asked_for: Counter[ChainID] = Counter()
         """The number of callers that need each layer, including those that wait for another caller's unpacking."""
@@ -187,13 +183,10 @@ class LinuxLayerStore:
                 chain_id=chain_id, diff_id=diff_id, parent=parent, size=tree.size, entries=tree.entries,
                 blob=blob, media_type=media_type, boot=boot_id(),
             )  # fmt: skip
-            with as_port_error("unpack"):
-                await trio.to_thread.run_sync(
-                    _publish, self._places, tree, meta, self.lowers(ancestors), limiter=self._limiter
-                )
+            await self.trees.inherit_directories(tree.directory, self.lowers(ancestors))
+            return await self.install(tree.directory, meta)
         finally:
             self._places.discard(tree.directory)
-        return Layer(chain_id=chain_id, diff_id=diff_id, size=meta.size)
 
     async def _tree(self, blob: Digest, diff_id: DiffID, below: str | None, progress: Progress | None) -> Tree:
         with as_port_error("unpack"):
@@ -205,7 +198,7 @@ class LinuxLayerStore:
                     progress(size := os.fstat(file).st_size, size)
                 return early
             known = str(blob) == diff_id  # An uncompressed blob was verified when it was received.
-            return await self._trees.make(file, expects=diff_id, hashed=not known, below=below, progress=progress)
+            return await self.trees.make(file, expects=diff_id, hashed=not known, below=below, progress=progress)
         finally:
             os.close(file)
 
@@ -231,25 +224,6 @@ class LinuxLayerStore:
         return tuple(reversed(chain))
 
 
-def _publish(places: Places, tree: Tree, meta: LayerMeta, lowers: tuple[str, ...]) -> None:
-    """Set the attributes of implied directories, write meta.json, and rename the directory."""
-    inherit_directories(tree.directory, lowers)
-    _install(places, tree.directory, meta)
-
-
-def inherit_directories(directory: str, lowers: tuple[str, ...]) -> None:
-    """Give the directories without an entry in the archive the attributes that they have below. directory: has `diff`
-    and IMPLIED. Raises OSError."""
-    diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
-    if stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE:  # otherwise the archive has an entry for its root
-        _inherit(diff, b".", lowers)
-    if os.path.exists(implied):
-        with open(implied) as lines:
-            for line in lines:
-                _inherit(diff, bytes.fromhex(line), lowers)
-        os.unlink(implied)
-
-
 def _install(places: Places, directory: str, meta: LayerMeta) -> None:
     with open(f"{directory}/meta.json", "wb") as file:
         file.write(msgspec.json.encode(meta))
@@ -261,45 +235,6 @@ def _install(places: Places, directory: str, meta: LayerMeta) -> None:
     except OSError as error:
         if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
             raise  # Otherwise the layer exists already. It is the same one, because layers are addressed by content.
-
-
-def _inherit(diff: str, path: bytes, lowers: tuple[str, ...]) -> None:
-    """Take owner, mode, times and xattrs from the same directory in the topmost lower layer that has it."""
-    for lower in lowers:
-        with contextlib.ExitStack() as stack:
-            try:
-                source, target = (stack.enter_context(_directory_in(root, path)) for root in (lower, diff))
-            except OSError as error:
-                if error.errno not in kernel.NO_DIRECTORY:
-                    raise
-                continue
-            found = os.stat(source)
-            os.chown(target, found.st_uid, found.st_gid)
-            os.chmod(target, stat.S_IMODE(found.st_mode))
-            copy_xattrs(source, target, follow=True)
-            os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
-            return
-
-
-@contextlib.contextmanager
-def _directory_in(root: str, path: bytes) -> Iterator[str]:
-    """Yield a name for a directory of a layer. No link is followed: a later entry of the archive may have replaced the
-    directory by a link to the host. Raises OSError."""
-    with _opened(root) as root_fd:
-        fd = kernel.openat2(root_fd, path, _PATH_DIR, resolve=kernel.RESOLVE_BENEATH | kernel.RESOLVE_NO_SYMLINKS)
-    try:
-        yield f"/proc/self/fd/{fd}"
-    finally:
-        os.close(fd)
-
-
-@contextlib.contextmanager
-def _opened(path: str) -> Iterator[int]:
-    fd = os.open(path, _PATH_DIR | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 def _read_meta(layer: str) -> LayerMeta | None:

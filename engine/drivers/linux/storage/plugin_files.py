@@ -23,10 +23,11 @@ from engine.aggregates.values.descriptor import DOCKER_LAYER_GZIP, Descriptor
 from engine.aggregates.values.ids import Digest, short
 from engine.aggregates.values.plugins import CONFIG_BYTES_MAX
 from engine.drivers.linux.mounts import mount_points
+from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
-from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.plugins.sockets import pinned
 from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.errors import Fault, PortError
@@ -57,7 +58,7 @@ class LinuxPluginFiles:
             with open(unpacked / "config.json", "rb") as file:
                 config = file.read(CONFIG_BYTES_MAX + 1)
             rootfs = (unpacked / "rootfs").rename(folder / "rootfs")
-            fields = {"upper": str(rootfs), "lowers": [], "destination": str(plain)}
+            fields = {"upper": Bind(str(rootfs)), "lowers": [], "destination": new_output_file(str(plain))}
             made = await self._workers.run("diff_archive", fields)
             layer = await trio.to_thread.run_sync(_compressed, plain, limiter=self._limiter)
             for used in (upload, unpacked, plain):
@@ -87,8 +88,9 @@ class LinuxPluginFiles:
     async def _unpack(self, archive: Path, directory: Path, below: str) -> None:
         directory.mkdir(0o755)
         with open(archive, "rb") as file:
-            fields = {"directory": str(directory), "hashed": False, "expects": "", "below": below}
-            await self._workers.run("unpack", fields, stdin=file.fileno())
+            target = Bind(str(directory), writable=True)
+            fields = {"directory": target, "hashed": False, "expects": "", "below": Bind(below) if below else ""}
+            await self._workers.run("unpack_layer", fields, stdin=file.fileno())
 
     async def blob(self, tree: str, layer: Descriptor, offset: int) -> AsyncIterator[bytes]:
         with as_port_error("push plugin"), open(self._root / tree / hex_of(layer.digest), "rb") as file:

@@ -2,8 +2,8 @@
 
 Links and `..` never leave the tree. A path that does not exist yet is resolved as far as it exists. The result has no
 links, and is then opened with openat2(RESOLVE_IN_ROOT | RESOLVE_NO_SYMLINKS). No other process may write to the tree
-meanwhile. Only directories and regular files are opened: a tree may have the node of the host's disk, and no device
-cgroup restricts a worker. Standard library only, because workers import it.
+meanwhile. Only directories and regular files are opened, because opening a FIFO blocks.
+Standard library only, because workers import it.
 """
 
 from __future__ import annotations

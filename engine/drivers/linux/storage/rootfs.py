@@ -17,13 +17,14 @@ import trio
 
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
+from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.layers import LinuxLayerStore
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
-from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Change, Claim, ImportedLayer
 from engine.errors import Fault, PortError
@@ -94,9 +95,14 @@ class LinuxRootFilesystems(Roots):
         return await archived_diff(self._places, self._workers, self._limiter, fields, claim)
 
     def _layer_fields(self, container_id: ContainerID) -> dict[str, object]:
-        directory = self._places.container(container_id)
-        with as_port_error("read rootfs"), open(f"{directory}/lowers") as file:
-            return {"upper": f"{directory}/upper", "lowers": file.read().split("\n")}
+        return diff_fields(self._places.container(container_id))
+
+
+def diff_fields(directory: str) -> dict[str, object]:
+    """Describe the read-write layer in a container's directory for tasks/diffing.py. Raises PortError."""
+    with as_port_error("read rootfs"), open(f"{directory}/lowers") as file:
+        lowers = file.read().split("\n")
+    return {"upper": Bind(f"{directory}/upper", follow_links=False), "lowers": [Bind(lower) for lower in lowers]}
 
 
 async def changes_of(workers: Workers, fields: Mapping[str, object]) -> tuple[Change, ...]:
@@ -111,9 +117,10 @@ async def archived_diff(
     """Store the changes in a container's tree as a layer's blob."""
     with as_port_error("commit"):
         destination = places.new_temporary("diff")
+        output = new_output_file(destination)
     try:
         async with workers.limiter:
-            found = await workers.run("diff_archive", {**fields, "destination": destination})
+            found = await workers.run("diff_archive", {**fields, "destination": output})
         digest = Digest(found["digest"])
         await claim([digest])
         with as_port_error("commit"):

@@ -11,11 +11,11 @@ import stat
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.rooted import Root, joined
 from engine.drivers.linux.storage.spilling import sorted_names
 from engine.drivers.linux.storage.tree_copy import AS_IT_IS, NewMode, Selection
 from engine.drivers.linux.storage.wildcards import PatternError, name_matches
-from engine.drivers.linux.storage.worker import TaskError
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import Action

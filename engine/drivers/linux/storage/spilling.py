@@ -1,10 +1,8 @@
 """What workers remember about the files of a tree, in bounded memory: a tree may have millions of them.
 
 A table is a dictionary while it is small. Then it spills into a temporary SQLite database: a file without a name, in
-the directory that SQLITE_TMPDIR names (workers.py). Standard library only, because workers import it.
-
-SQLite is imported at the first spill. A worker that has changed its root never spills, because it would load the
-container's libraries (CVE-2019-14271).
+the directory that SQLITE_TMPDIR names. A worker without such a directory has an empty value there, and never spills.
+Standard library only, because workers import it.
 """
 
 from __future__ import annotations
@@ -19,7 +17,6 @@ MEMORY_BYTES_MAX = 6 << 20
 NAMES_MAX = 20_000
 """The names of one directory that are sorted in memory."""
 _ITEM_BYTES = 120
-_HOST_ROOT = os.stat("/")
 
 
 class Table:
@@ -44,7 +41,7 @@ class Table:
             self.pop(key)
         self._items[key] = value
         self._size += _ITEM_BYTES + len(key) + len(value)
-        if self._size > MEMORY_BYTES_MAX and os.path.samestat(os.stat("/"), _HOST_ROOT):
+        if self._size > MEMORY_BYTES_MAX and os.environ.get("SQLITE_TMPDIR") != "":
             items, self._items, self._database = self._items, {}, _Database()
             for each in items:
                 self[each] = items[each]

@@ -11,6 +11,7 @@ import secrets
 import trio
 
 from engine.aggregates.values.id_map import IdMap
+from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.archives import LinuxImageArchives
 from engine.drivers.linux.storage.blobs import LinuxBlobStore
 from engine.drivers.linux.storage.build_trees import LinuxBuildTrees
@@ -22,6 +23,7 @@ from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.rootfs import LinuxRootFilesystems
 from engine.drivers.linux.storage.vfs import VfsRootFilesystems
 from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.ports.runtime import ConfirmPid
 from engine.drivers.ports.storage import RootFilesystems
 from engine.errors import PortError
 
@@ -36,19 +38,25 @@ SWEEP_PATIENCE_S = 60.0
 
 class LinuxStorage:
     """The stores of one data root. Attributes are the ports: blobs, layers, rootfs, files, archives, build_trees.
-    driver: from driver_choice.py."""
+    driver: from driver_choice.py. confirm_pid: see `LinuxFiles`."""
 
     def __init__(
-        self, data_root: str, *, parallel_unpacks: int = 2, id_map: IdMap | None = None, driver: str = OVERLAY
+        self,
+        data_root: str,
+        *,
+        parallel_unpacks: int = 2,
+        id_map: IdMap | None = None,
+        driver: str = OVERLAY,
+        confirm_pid: ConfirmPid | None = None,
     ) -> None:
         self.places = Places(data_root, secrets.token_hex(4))
-        self.workers = Workers(parallel_unpacks, scratch=data_root)
+        self.workers = Workers(parallel_unpacks, self.places)
         self._spreading = Spreading(self.places.new_ground)
         limiter = trio.CapacityLimiter(8)
         self.blobs = LinuxBlobStore(self.places, limiter)
         self.layers = LinuxLayerStore(self.places, self.workers, limiter, self._spreading, whole=driver == VFS)
         self.archives = LinuxImageArchives(self.places, self.blobs, self.layers.early, self.workers, limiter)
-        self.files = LinuxFiles(self.places, self.workers, id_map)
+        self.files = LinuxFiles(self.workers, id_map, confirm_pid)
         roots = VfsRootFilesystems if driver == VFS else LinuxRootFilesystems
         self.rootfs: RootFilesystems = roots(self.places, self.layers, self.workers, limiter)
         self.build_trees = LinuxBuildTrees(
@@ -69,10 +77,10 @@ class LinuxStorage:
                         # A full disk, for example. The next round tries again, and the engine must not end.
                         _logger.warning("cannot empty the trash or sync layers: %s", error.message)
                     swept_at = trio.current_time()
-                await self.workers.retire()
+                await self.workers.launcher.retire()
                 await trio.sleep(SWEEP_INTERVAL_S)
         finally:
-            await self.workers.retire(idle_s=0)
+            await self.workers.launcher.retire(idle_s=0)
 
     async def sweep_once(self) -> int:
         """Do one round. Returns the number of deleted trees and files."""
@@ -80,6 +88,6 @@ class LinuxStorage:
         await self.build_trees.settle()
         if self.places.trash_is_empty():
             return 0
-        outcome = await self.workers.run("empty_trash", {"trash": self.places.trash})
+        outcome = await self.workers.run("empty_trash", {"trash": Bind(self.places.trash, writable=True)})
         self._spreading.deleted({int(region): count for region, count in outcome["deleted"].items()})
         return int(outcome["gone"])

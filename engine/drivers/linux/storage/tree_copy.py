@@ -14,12 +14,12 @@ import stat
 from collections.abc import Callable
 from functools import partial
 
+from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.copying import copy_content, copy_xattrs
 from engine.drivers.linux.storage.forking import Job, run_all
 from engine.drivers.linux.storage.rooted import Root, joined, split
 from engine.drivers.linux.storage.spilling import Table, inode_of, sorted_names
 from engine.drivers.linux.storage.unpack import remove_tree
-from engine.drivers.linux.storage.worker import TaskError
 
 DIRECTORY_MODE = 0o755
 AS_IT_IS = -1

@@ -7,15 +7,18 @@ the layers below it.
 from __future__ import annotations
 
 import os
-from typing import Any
+import stat
 
 import msgspec
 import trio
 
+from engine.drivers.linux.sandbox.launcher import OnProgress
+from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.inheritance import inherit
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
-from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.ports.storage import Progress
 
 LAYER_ROOT_MODE = 0o755
@@ -59,13 +62,52 @@ class Trees:
                 os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
                 os.chmod(f"{directory}/diff", LAYER_ROOT_MODE)
                 size = os.fstat(blob).st_size
-            fields = {"directory": f"{directory}/diff", "expects": expects, "hashed": hashed, "below": below}
             async with self._workers.limiter:
-                outcome: dict[str, Any] = await self._workers.run_next(
-                    "unpack", {**fields, "implied": f"{directory}/{IMPLIED}"}, data=blob,
+                outcome = await self.unpack(
+                    blob, directory, expects=expects, hashed=hashed, below=below,
                     on_progress=None if progress is None else lambda done: progress(done, size),
                 )  # fmt: skip
         except BaseException:
             self._places.discard(directory)
             raise
-        return Tree(directory=directory, **outcome)
+        return outcome
+
+    async def unpack(
+        self,
+        blob: int,
+        directory: str,
+        *,
+        expects: str = "",
+        hashed: bool = False,
+        below: str | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> Tree:
+        """Like `make`, into the empty `diff` of an existing directory."""
+        with as_port_error("unpack"):
+            implied = new_output_file(f"{directory}/{IMPLIED}")
+        fields = {
+            "directory": Bind(f"{directory}/diff", writable=True),
+            "implied": implied,
+            "expects": expects,
+            "hashed": hashed,
+            "below": Bind(below) if below else below,
+        }
+        outcome = await self._workers.run("unpack_layer", fields, stdin=blob, on_progress=on_progress)
+        return Tree(directory=directory, size=outcome["size"], entries=outcome["entries"], diff_id=outcome["diff_id"])
+
+    async def inherit_directories(self, directory: str, lowers: tuple[str, ...]) -> None:
+        """Give the directories without an entry in the archive the attributes that they have in `lowers`.
+
+        Raises:
+            PortError: The disk failed.
+        """
+        diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
+        with as_port_error("unpack"):
+            if (
+                stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE
+            ):  # otherwise the archive has an entry for its root
+                await trio.to_thread.run_sync(inherit, diff, b".", lowers, limiter=self._limiter)
+            if lowers and os.path.getsize(implied):
+                fields = {"directory": Bind(diff, writable=True), "implied": Bind(implied)}
+                await self._workers.run("inherit_directories", {**fields, "lowers": [Bind(lower) for lower in lowers]})
+            os.unlink(implied)

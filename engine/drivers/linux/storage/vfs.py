@@ -11,10 +11,11 @@ import os
 from collections.abc import Mapping, Sequence
 
 from engine.aggregates.values.ids import ChainID, ContainerID
+from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.measuring import changed_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
-from engine.drivers.linux.storage.rootfs import Roots, archived_diff, changes_of, make_init_layer
+from engine.drivers.linux.storage.rootfs import Roots, archived_diff, changes_of, diff_fields, make_init_layer
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.drivers.ports.storage import Change, Claim, ImportedLayer
 from engine.errors import Fault, PortError
@@ -55,7 +56,8 @@ class VfsRootFilesystems(Roots):
             temporary = _begun(self._places, lowers)
         try:
             async with self._workers.limiter:
-                await self._workers.run("copy_root", {"lowers": lowers, "target": f"{temporary}/upper"})
+                target = Bind(f"{temporary}/upper", writable=True)
+                await self._workers.run("copy_root", {"lowers": [Bind(lower) for lower in lowers], "target": target})
             with as_port_error("prepare rootfs"):
                 os.makedirs(self._places.rootfs, DIRECTORY_MODE, exist_ok=True)
                 if not os.path.isdir(directory):  # another task may have been faster
@@ -64,9 +66,7 @@ class VfsRootFilesystems(Roots):
             self._places.discard(temporary)
 
     def _fields(self, container_id: ContainerID) -> dict[str, object]:
-        directory = self._places.container(container_id)
-        with as_port_error("read rootfs"), open(f"{directory}/lowers") as file:
-            return {"upper": f"{directory}/upper", "lowers": file.read().split("\n"), "whole": True}
+        return {**diff_fields(self._places.container(container_id)), "whole": True}
 
 
 def _begun(places: Places, lowers: Sequence[str]) -> str:

@@ -1,272 +1,158 @@
-"""Starts worker processes and reads their reports.
+"""The storage tasks, each with its policy, and the limits on how many of them run at once.
 
-Owns the engine's side of worker.py's protocol. After a cancellation or an error of the caller, the worker is killed and
-reaped before control returns. Workers that unpack stay for a few seconds, because starting an interpreter with its
-imports takes as long as unpacking a small layer, and an image has many layers.
+The tasks are in `tasks/` and run in the sandbox (engine/drivers/linux/sandbox).
 """
 
 from __future__ import annotations
 
-import fcntl
-import io
-import json
+import contextlib
 import os
-import socket
-import subprocess
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, cast
+from collections.abc import AsyncIterator, Iterator, Mapping
+from typing import Any
 
 import trio
+from msgspec.structs import replace
 
-import engine
-from engine.aggregates.values.id_map import IdMap
-from engine.drivers.linux.storage.worker import TASK_BYTES_MAX
-from engine.errors import Fault, PortError
+from engine.drivers.linux.sandbox.launcher import Launcher, OnProgress, Task, Worker
+from engine.drivers.linux.sandbox.policy import FILE_CALLS, TREE_CALLS, Capability, Policy
+from engine.drivers.linux.sandbox.protocol import SCRATCH
+from engine.drivers.linux.sandbox.trees import Bind
+from engine.drivers.linux.storage.paths import Places
 
-_BOOT = (
-    "import sys; sys.path[:0] = sys.argv[1].split(':'); from engine.drivers.linux.storage.worker import main; main()"
+WRITE_FILES = Policy(syscalls=FILE_CALLS)
+"""Can create only regular files, so the engine may open what it has written."""
+READ_TREES = Policy(syscalls=FILE_CALLS, capabilities=Capability.DAC_READ_SEARCH)
+READ_LAYERS = replace(READ_TREES, capabilities=READ_TREES.capabilities | Capability.SYS_ADMIN)
+"""Can also read the overlay's xattrs. Without them, a diff would miss opaque directories."""
+DELETE_TREES = Policy(syscalls=FILE_CALLS | TREE_CALLS, capabilities=Capability.DAC_OVERRIDE | Capability.FOWNER)
+WRITE_TREES = replace(
+    DELETE_TREES,
+    capabilities=DELETE_TREES.capabilities
+    | Capability.CHOWN
+    | Capability.FSETID
+    | Capability.MKNOD
+    | Capability.SETFCAP,
 )
-_LINE_BYTES_MAX = 64 << 20
-_PIPE_BYTES = 1 << 20
-_IDLE_S = 4.0
+WRITE_LAYERS = replace(WRITE_TREES, capabilities=WRITE_TREES.capabilities | Capability.SYS_ADMIN)
+
+_PACKAGE = "engine.drivers.linux.storage.tasks"
+ENTER_CONTAINER = f"{_PACKAGE}.container_root:enter"
+_SPILLING = ("sqlite3",)
+_CODECS = ("bz2", "isal.igzip", "lzma", "zstandard")
+_PATTERNS = ("engine.build.ignore",)
 
 
-class Worker:
-    """A running worker. `outcome` reads the lines that it reports. lifeline: the worker dies when this closes."""
-
-    def __init__(self, operation: str, process: trio.Process, lifeline: io.FileIO) -> None:
-        self._lifeline = lifeline
-        self._operation = operation
-        self.process = process
-        self._unread = b""
-
-    async def outcome(
-        self, on_progress: Callable[[int], None] | None = None, on_found: Callable[[dict[str, Any]], None] | None = None
-    ) -> Any:
-        """Wait until the worker has ended and return its result. Raises the PortError that it reported."""
-        result = await self.result(on_progress, on_found)
-        await self.process.wait()
-        return result
-
-    async def result(
-        self, on_progress: Callable[[int], None] | None = None, on_found: Callable[[dict[str, Any]], None] | None = None
-    ) -> Any:
-        """Wait until the task has ended and return its result. Raises the PortError that was reported; the worker has
-        ended too then."""
-        noise: list[str] = []
-        while (message := await self._message(noise)) is not None:
-            if "progress" in message and on_progress is not None:
-                on_progress(message["progress"])
-            elif "found" in message and on_found is not None:
-                on_found(message["found"])
-            elif "error" in message:
-                await self.process.wait()
-                raise self._port_error(message["error"])
-            elif "result" in message:
-                return message["result"]
-        status = await self.process.wait()
-        words = " ".join(noise)[-2000:] or f"worker ended with {status}"
-        raise PortError(self._operation, f"{self._operation}: {words}")
-
-    async def ready(self) -> Any:
-        """Wait for the worker's {"ready": ...}. Raises the PortError that it reported instead."""
-        noise: list[str] = []
-        while (message := await self._message(noise)) is not None:
-            if "ready" in message:
-                return message["ready"]
-            if "error" in message:
-                raise self._port_error(message["error"])
-        raise PortError(self._operation, f"{self._operation}: {' '.join(noise)[-2000:]}")
-
-    async def feed(self, source: AsyncIterator[bytes]) -> None:
-        """Send everything to the worker's stdin and close it. If the worker has ended early, `outcome` raises the
-        reason."""
-        stdin = self.process.stdin
-        assert stdin is not None
-        # Fails if the user's limit for pipes is reached. The transfer then works in smaller steps.
-        with suppress(OSError):
-            fcntl.fcntl(cast(trio.lowlevel.FdStream, stdin).fileno(), fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        async with stdin:
-            with suppress(trio.BrokenResourceError):
-                async for chunk in source:
-                    await stdin.send_all(chunk)
-
-    async def end(self) -> None:
-        """Kill the worker if it still runs, reap it, and close its pipes."""
-        if self.process.returncode is None:
-            self.process.kill()
-        with self._lifeline, trio.CancelScope(shield=True):
-            await self.process.wait()
-            for pipe in (self.process.stdin, self.process.stdout, self.process.stderr):
-                if pipe is not None:
-                    await pipe.aclose()
-
-    async def _message(self, noise: list[str]) -> dict[str, Any] | None:
-        """Return the next JSON line; None at the end. Other lines are added to `noise`."""
-        stderr = self.process.stderr
-        assert stderr is not None
-        while True:
-            line, newline, rest = self._unread.partition(b"\n")
-            if newline:
-                self._unread = rest
-                if line.startswith(b"{"):
-                    return dict(json.loads(line))
-                noise.append(line.decode(errors="replace"))
-                continue
-            more = await stderr.receive_some(1 << 16)
-            if not more:
-                return None
-            self._unread += more
-            if len(self._unread) > _LINE_BYTES_MAX:
-                raise PortError(self._operation, f"{self._operation}: the worker talks too much")
-
-    def _port_error(self, error: Mapping[str, Any]) -> PortError:
-        return PortError(self._operation, error["message"], fault=Fault(error["fault"]), errno=error["errno"])
+def _task(function: str, policy: Policy, *imports: str, enter: str = "") -> Task:
+    return Task(f"{_PACKAGE}.{function}", policy, imports, enter)
 
 
-class _Steady:
-    """A worker that stays for further tasks."""
-
-    def __init__(self, worker: Worker, packets: socket.socket) -> None:
-        self.worker = worker
-        self._packets = packets
-        self.idle_since = 0.0
-
-    @property
-    def alive(self) -> bool:
-        return self.worker.process.poll() is None
-
-    async def do(
-        self, task: str, fields: Mapping[str, object], data: int, on_progress: Callable[[int], None] | None
-    ) -> Any:
-        packet = json.dumps([task, fields]).encode()
-        assert len(packet) <= TASK_BYTES_MAX, "a task is a few paths"
-        # The worker has just ended, and `result` raises the reason
-        with suppress(BrokenPipeError, ConnectionResetError):
-            socket.send_fds(self._packets, [packet], [data])
-        return await self.worker.result(on_progress)
-
-    async def end(self) -> None:
-        self._packets.close()
-        await self.worker.end()
+TASKS = {
+    task.name: task
+    for task in (
+        _task("unpacking:unpack_layer", WRITE_LAYERS, *_SPILLING, *_CODECS),
+        _task("unpacking:inherit_directories", WRITE_TREES),
+        _task("receiving:receive_archive", WRITE_FILES, *_CODECS),
+        _task("receiving:receive_layer", WRITE_FILES, *_CODECS),
+        _task("receiving:compress_layer", WRITE_FILES, *_CODECS),
+        _task("diffing:changes", READ_LAYERS, *_SPILLING),
+        _task("diffing:diff_archive", READ_LAYERS, *_SPILLING),
+        _task("building:edit_tree", replace(WRITE_TREES, may_fork=True), *_SPILLING, *_CODECS, *_PATTERNS),
+        _task("building:digest_tree", READ_LAYERS, *_SPILLING, *_PATTERNS),
+        _task("building:read_tree", READ_TREES),
+        _task("building:receive_tree", WRITE_TREES, *_SPILLING, *_CODECS),
+        _task("building:archive_tree", READ_TREES, *_SPILLING),
+        _task(
+            "stubs:remove_stubs", replace(DELETE_TREES, capabilities=DELETE_TREES.capabilities | Capability.SYS_ADMIN)
+        ),
+        _task("synchronizing:receive_files", WRITE_LAYERS, *_SPILLING),
+        _task("synchronizing:send_files", READ_TREES, *_SPILLING),
+        _task("inspecting:list_entries", READ_TREES, *_SPILLING),
+        _task("inspecting:attest_tree", READ_TREES, *_SPILLING),
+        _task("inspecting:common_file", READ_TREES, *_SPILLING),
+        _task("inspecting:newest_in_archive", READ_TREES, *_CODECS),
+        _task("inspecting:subtract_tree", WRITE_LAYERS, *_SPILLING),
+        _task("container_files:stat", READ_TREES, enter=ENTER_CONTAINER),
+        _task("container_files:archive", READ_TREES, enter=ENTER_CONTAINER),
+        _task("container_files:export", READ_TREES, enter=ENTER_CONTAINER),
+        _task("container_files:extract", WRITE_TREES, *_CODECS, enter=ENTER_CONTAINER),
+        _task("filling:fill", WRITE_TREES),
+        _task("filling:discard_fill", DELETE_TREES),
+        _task("copying_root:copy_root", WRITE_TREES),
+        _task("copying_root:import_tree", WRITE_LAYERS),
+        _task("probing:probe_overlay", WRITE_LAYERS),
+        _task("sweeping:empty_trash", DELETE_TREES),
+        _task("measuring:measure", READ_TREES, *_SPILLING),
+    )
+}
 
 
 class Workers:
-    """Starts workers: at most `parallel` heavy ones at once; callers limit the others. scratch: the directory for
-    their temporary files (spilling.py)."""
+    """Runs storage tasks by name.
 
-    def __init__(self, parallel: int = 2, *, scratch: str = "") -> None:
-        self._environment = {"LC_ALL": "C.UTF-8", "SQLITE_TMPDIR": scratch}
+    Args:
+        parallel: The size of `limiter`, which callers take for heavy tasks.
+        places: Where tasks get a directory for temporary files (spilling.py). Without it, they use only memory.
+    """
+
+    def __init__(self, parallel: int = 2, places: Places | None = None) -> None:
+        self.launcher = Launcher()
         self.limiter = trio.CapacityLimiter(parallel)
         self.walking = trio.CapacityLimiter(1)
         """Limits measurements of trees, because other tasks need the disk too."""
-        self._idle: list[_Steady] = []
-        self._at_work = 0
+        self._places = places
+        self._running = 0
 
     @property
     def at_work(self) -> bool:
         """Whether any task is running."""
-        return self._at_work > 0
+        return self._running > 0
 
     async def run(
         self,
-        task: str,
+        name: str,
         fields: Mapping[str, object],
         *,
-        stdin: int = subprocess.DEVNULL,
-        on_progress: Callable[[int], None] | None = None,
+        stdin: int | None = None,
+        on_progress: OnProgress | None = None,
     ) -> Any:
-        """Run one task and return its result. stdin: an fd, or nothing. Raises PortError."""
-        async with self.start(task, fields, stdin=stdin, stdout=subprocess.DEVNULL) as worker:
+        """Run one task and return its result. Raises PortError."""
+        async with self.start(name, fields, stdin=stdin) as worker:
             return await worker.outcome(on_progress)
 
-    async def run_next(
-        self, task: str, fields: Mapping[str, object], *, data: int, on_progress: Callable[[int], None] | None = None
-    ) -> Any:
-        """Like `run`, in a worker that stayed from an earlier task if there is one. It stays for the next task too.
-        Only for tasks that leave no state in their process. data: an fd, the task's stdin."""
-        with self._working():
-            steady = await self._from_idle() or await self._start_steady(task)
-            try:
-                result = await steady.do(task, fields, data, on_progress)
-            except BaseException:
-                await steady.end()
-                raise
-        steady.idle_since = trio.current_time()
-        self._idle.append(steady)
-        return result
-
-    async def retire(self, idle_s: float = _IDLE_S) -> None:
-        """End the workers that have been idle for this time."""
-        now = trio.current_time()
-        late = [steady for steady in self._idle if now - steady.idle_since >= idle_s]
-        self._idle = [steady for steady in self._idle if steady not in late]
-        for steady in late:
-            await steady.end()
-
-    @asynccontextmanager
-    async def start(self, task: str, fields: Mapping[str, object], *, stdin: int, stdout: int) -> AsyncIterator[Worker]:
-        """Yield a worker. If it still runs at the end of the block, it is killed and reaped."""
-        with self._working():
-            worker = await _open(task, task, fields, stdin=stdin, stdout=stdout, env=self._environment)
-            try:
-                yield worker
-            finally:
-                await worker.end()
-
-    @contextmanager
-    def _working(self) -> Iterator[None]:
-        self._at_work += 1
+    @contextlib.asynccontextmanager
+    async def start(
+        self, name: str, fields: Mapping[str, object], *, stdin: int | None = None, stdout: int | None = None
+    ) -> AsyncIterator[Worker]:
+        """Start one task, like `Launcher.start`."""
+        task = TASKS[name]
+        self._running += 1
         try:
-            yield
+            with self._scratch(task) as trees:
+                async with self.launcher.start(task, fields, trees=trees, stdin=stdin, stdout=stdout) as worker:
+                    yield worker
         finally:
-            self._at_work -= 1
+            self._running -= 1
 
-    async def _from_idle(self) -> _Steady | None:
-        while self._idle:
-            steady = self._idle.pop()
-            if steady.alive:
-                return steady
-            await steady.end()
-        return None
-
-    async def _start_steady(self, operation: str) -> _Steady:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            worker = await _open(
-                operation, "serve", {"control": theirs.fileno()}, theirs.fileno(),
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=self._environment,
-            )  # fmt: skip
-        return _Steady(worker, ours)
-
-
-async def _open(operation: str, task: str, fields: Mapping[str, object], *fds: int, **options: Any) -> Worker:
-    theirs, ours = os.pipe()
-    lifeline = io.FileIO(ours, "w")
-    try:
-        argv = [sys.executable, "-I", "-S", "-c", _BOOT, import_path(), task, json.dumps(fields), str(theirs)]
-        options.update(stderr=subprocess.PIPE, cwd="/", pass_fds=(theirs, *fds))
-        return Worker(operation, await trio.lowlevel.open_process(argv, **options), lifeline)
-    except BaseException:
-        lifeline.close()
-        raise
-    finally:
-        os.close(theirs)
+    @contextlib.contextmanager
+    def _scratch(self, task: Task) -> Iterator[list[Bind]]:
+        """Yield the directory for a task's temporary files; none if it needs none, or if the disk is full."""
+        directory = ""
+        if self._places is not None and set(_SPILLING) <= set(task.imports):
+            with contextlib.suppress(OSError):
+                path = self._places.new_temporary("scratch")
+                os.mkdir(path, 0o700)
+                directory = path
+        try:
+            yield [Bind(directory, writable=True, target=SCRATCH)] if directory else []
+        finally:
+            if directory and self._places is not None:
+                try:
+                    os.rmdir(directory)
+                except OSError:
+                    self._places.discard(directory)
 
 
-def import_path() -> str:
-    """Return where a worker finds the engine and the decompression libraries: the engine's own import path."""
-    home = os.path.dirname(os.path.dirname(os.path.abspath(engine.__file__)))
-    return ":".join([home, *(entry for entry in sys.path if entry and os.path.isdir(entry))])
-
-
-def id_map_fields(id_map: IdMap | None) -> dict[str, list[tuple[int, int, int]]] | None:
-    """Convert an id map for a task's fields."""
-    if id_map is None:
-        return None
-    return {
-        "uids": [(each.inside, each.outside, each.size) for each in id_map.uids],
-        "gids": [(each.inside, each.outside, each.size) for each in id_map.gids],
-    }
+def new_output_file(path: str) -> Bind:
+    """Create an empty file for a task to write. Raises OSError."""
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644))
+    return Bind(path, writable=True)

@@ -8,7 +8,6 @@ Options are passed with each call. Source: moby daemon/volume/local/{local,local
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import socket
 import stat
@@ -20,11 +19,12 @@ import trio
 
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
+from engine.drivers.linux.sandbox.trees import Bind, Overlay, encode_id_map
 from engine.drivers.linux.storage import kernel, quota
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import Places
-from engine.drivers.linux.storage.workers import Workers, id_map_fields
+from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.options import (
     BIND_CHANGES,
     NO_QUOTAS,
@@ -42,8 +42,8 @@ from engine.printable import without_password
 _ROOT_MODE = 0o701
 _DATA_MODE = 0o755
 _FILLING = "filling"
-_BATCH_BYTES = 60_000
-"""Of the paths of one worker's task, which is an argument of its command line: the kernel allows 128 KiB."""
+_BATCH_MAX = 200
+"""The volumes that one worker fills."""
 
 
 class LocalVolumes:
@@ -135,14 +135,12 @@ class LocalVolumes:
     def _next_batch(self, fills: Sequence[Fill]) -> tuple[Sequence[Fill], Sequence[Fill]]:
         """Return what one worker fills next, and the rest. A volume has one marker, so it occurs once in a batch."""
         batch: dict[VolumeName, Fill] = {}
-        rest, room = [], _BATCH_BYTES
-        for each in fills:
-            size = len(json.dumps((self._data(each.name), *each)))
-            if each.name in batch or (batch and size > room):
-                rest.append(each)
+        rest = []
+        for fill in fills:
+            if fill.name in batch or len(batch) == _BATCH_MAX:
+                rest.append(fill)
             else:
-                batch[each.name] = each
-                room -= size
+                batch[fill.name] = fill
         return tuple(batch.values()), tuple(rest)
 
     async def _fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
@@ -160,13 +158,11 @@ class LocalVolumes:
                 # Created with its content in one step, because an incomplete marker could name a larger directory
                 os.symlink(each.subpath or ".", mark)
                 marked.append((mark, each))
-            if not marked:
-                return
-            place = self._places.new_temporary("fill")
-            os.mkdir(place, 0o700)
+        if not marked:
+            return
         try:
-            targets = [(self._data(each.name), each.subpath, each.path) for _, each in marked]
-            fields = {"lowers": lowers, "fills": targets, "place": place, "id_map": id_map_fields(self._id_map)}
+            targets = [(self._tree(each.name, each.subpath), each.path) for _, each in marked]
+            fields = {"image": Overlay(lowers), "fills": targets, "id_map": encode_id_map(self._id_map)}
             await self._workers.run("fill", fields)
             for mark, _ in marked:
                 os.unlink(mark)
@@ -175,14 +171,15 @@ class LocalVolumes:
                 with as_port_error("fill volume"):
                     await self._undo(each.name, mark)
             raise
-        finally:
-            with contextlib.suppress(OSError):
-                os.rmdir(place)
 
     async def _undo(self, name: VolumeName, mark: str) -> None:
         """Delete the staging directory of an unfinished fill, and its marker."""
-        await self._workers.run("discard_fill", {"volume": self._data(name), "subpath": os.readlink(mark)})
+        await self._workers.run("discard_fill", {"volume": self._tree(name, os.readlink(mark))})
         os.unlink(mark)
+
+    def _tree(self, name: VolumeName, subpath: str) -> Bind:
+        """Other containers may change the volume meanwhile, so no link is followed."""
+        return Bind(self._data(name), writable=True, subpath=subpath, optional=True, follow_links=False)
 
     def _folder(self, name: VolumeName) -> str:
         if not RESTRICTED_NAME.fullmatch(name):
@@ -232,7 +229,9 @@ def _is_empty(data: str, subpath: str) -> bool:
     """Whether a directory of a volume exists and has no entries."""
     root = os.open(data, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        directory = kernel.openat2(root, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY)
+        directory = kernel.openat2(
+            root, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY, resolve=kernel.RESOLVE_BENEATH
+        )
     except OSError:
         return False
     finally:

@@ -1,21 +1,18 @@
 """Worker tasks for the trees of builds: file operations of a step, digests of what a step reads, small files.
 
-A tree is a stack of directories. A single directory is used directly; several are mounted as an overlay in the worker's
-own mount namespace. Large fields come as JSON on stdin.
+The sandbox mounts each tree, so a task gets it as one directory.
 """
 
 from __future__ import annotations
 
 import base64
-import contextlib
 import io
-import json
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
 from engine.drivers.linux.storage.rooted import NotRegularError, Root, split, walk
 from engine.drivers.linux.storage.selecting import matches, new_mode, selection
@@ -24,7 +21,6 @@ from engine.drivers.linux.storage.tar_writer import TreeWriter, left_out
 from engine.drivers.linux.storage.tree_copy import AS_IT_IS, Attributes, Copier
 from engine.drivers.linux.storage.tree_digest import TreeDigest
 from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError, remove_tree
-from engine.drivers.linux.storage.worker import TaskError
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import Action, EditFields, NamedOwner
@@ -34,41 +30,35 @@ _READ_BYTES_MAX = 64 << 20
 
 
 def edit_tree(fields: EditFields) -> None:
-    """Apply file operations to one tree, in order. fields: place (an empty directory). stdin: lowers (topmost first),
-    upper, work; sources: further trees, each a list of directories; actions, each with its `kind`, `source` (an index
-    into sources, -1 for none) and the fields of engine/build/operations.py."""
-    fields = with_stdin(fields)
-    with stage_of(fields["place"]) as stage:
-        target = stage.writable(fields["lowers"], fields["upper"], fields["work"])
-        sources = [stage.readable(lowers) for lowers in fields["sources"]]
-        for action in fields["actions"]:
-            _PERFORMERS[action["kind"]](action, target, sources)
+    """Apply file operations to one tree, in order. Each action has its `kind`, `source` (an index into sources, -1 for
+    none) and the fields of engine/build/operations.py."""
+    target = Root(fields["target"])
+    if fields["upper"] is not None:
+        target.upper = Root(fields["upper"])
+    sources = [Root(source) for source in fields["sources"]]
+    for action in fields["actions"]:
+        _PERFORMERS[action["kind"]](action, target, sources)
 
 
-def digest_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return {digest} for each selection; "" if nothing exists there. fields: place. stdin: lowers; noted: see
-    TreeDigest; selections: {path, follow_symlink, wildcard, include, exclude}."""
-    fields = with_stdin(fields)
-    with stage_of(fields["place"]) as stage:
-        root = stage.readable(fields["lowers"])
-        digests = TreeDigest(root, noted=fields["noted"])
-        found = []
-        for one in fields["selections"]:
-            path, follow = os.fsencode(one["path"]), one["follow_symlink"]
-            paths = matches(root, path, follow=follow) if one["wildcard"] else [path]
-            selected = selection(one["include"], one["exclude"])[0]
-            digest = digests.of(paths, selected, follow=follow, named=one["wildcard"])
-            found.append({"digest": digest})
-        return found
+def digest_tree(fields: dict[str, Any]) -> list[str]:
+    """Return a digest for each selection; "" if nothing exists there. fields: tree; noted: see TreeDigest; selections:
+    {path, follow_symlink, wildcard, include, exclude}."""
+    root = Root(fields["tree"])
+    tree_digest = TreeDigest(root, noted=fields["noted"])
+    digests = []
+    for request in fields["selections"]:
+        path, follow = os.fsencode(request["path"]), request["follow_symlink"]
+        paths = matches(root, path, follow=follow) if request["wildcard"] else [path]
+        selected = selection(request["include"], request["exclude"])[0]
+        digests.append(tree_digest.of(paths, selected, follow=follow, named=request["wildcard"]))
+    return digests
 
 
 def read_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return {data (base64), error ("" or the reason)} for each path. fields: place. stdin: lowers, paths, offset,
-    length (0 for the whole file)."""
-    fields = with_stdin(fields)
-    with stage_of(fields["place"]) as stage:
-        root = stage.readable(fields["lowers"])
-        return [_read(root, path, fields["offset"], fields["length"]) for path in fields["paths"]]
+    """Return {data (base64), error ("" or the reason)} for each path. fields: tree, paths, offset, length (0 for the
+    whole file)."""
+    root = Root(fields["tree"])
+    return [_read(root, path, fields["offset"], fields["length"]) for path in fields["paths"]]
 
 
 def receive_tree(fields: dict[str, Any]) -> dict[str, Any]:
@@ -90,15 +80,13 @@ def receive_tree(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def archive_tree(fields: dict[str, Any]) -> None:
-    """Write a tar of the whole tree to stdout. fields: place, lowers."""
-    with stage_of(fields["place"]) as stage:
-        root = stage.readable(fields["lowers"])
-        writer, fd = TreeWriter(1), root.directory(b"")
-        for path, found in walk(fd, b""):
-            with left_out():
-                writer.entry(b"/proc/self/fd/%d/%s" % (fd, path), path, found)
-        os.close(fd)
-        writer.finish()
+    """Write a tar of the whole tree to stdout. fields: tree."""
+    writer, fd = TreeWriter(1), Root(fields["tree"]).directory(b"")
+    os.fchdir(fd)
+    for path, found in walk(fd, b""):
+        with left_out():
+            writer.entry(path, path, found)
+    writer.finish()
 
 
 def _read(root: Root, path: str, offset: int, length: int) -> dict[str, Any]:
@@ -112,68 +100,6 @@ def _read(root: Root, path: str, offset: int, length: int) -> dict[str, Any]:
             raise TaskError("invalid", f"{path} is larger than {_READ_BYTES_MAX} bytes")
         file.seek(offset)
         return {"data": base64.b64encode(file.read(length or _READ_BYTES_MAX)).decode(), "error": ""}
-
-
-# --- mounting trees ---
-
-
-class Stage:
-    """The mounts of one task, in its own mount namespace. They end with the worker at the latest."""
-
-    def __init__(self, place: str) -> None:
-        self._place = place
-        self._mounts: list[str] = []
-        self._private = False
-        self._roots: list[Root] = []
-
-    def writable(self, lowers: list[str], upper: str, work: str) -> Root:
-        """Mounted volatile, because an unfinished tree is not used again after a power failure."""
-        if not lowers:
-            return self._root(upper)
-        target = self._mount_point()
-        kernel.mount_overlay(target, tuple(lowers), upper, work, volatile=True)
-        self._mounts.append(target)
-        root = self._root(target)
-        root.upper = self._root(upper)
-        return root
-
-    def readable(self, lowers: list[str]) -> Root:
-        if len(lowers) == 1:
-            return self._root(lowers[0])
-        target = self._mount_point()
-        if lowers:
-            kernel.mount_overlay(target, tuple(lowers), "", "", volatile=False)
-            self._mounts.append(target)
-        return self._root(target)
-
-    def _root(self, path: str) -> Root:
-        self._roots.append(Root(path))
-        return self._roots[-1]
-
-    def _mount_point(self) -> str:
-        if not self._private:
-            kernel.unshare(kernel.CLONE_NEWNS)
-            kernel.mount("", "/", "", kernel.MS_REC | kernel.MS_PRIVATE)
-            kernel.mount("tmpfs", self._place, "tmpfs", 0, "mode=755")
-            self._private = True
-        target = f"{self._place}/{len(os.listdir(self._place))}"
-        os.mkdir(target, 0o755)
-        return target
-
-    def end(self) -> None:
-        for root in self._roots:
-            root.close()
-        for target in reversed(self._mounts):
-            kernel.umount(target, kernel.MNT_DETACH)
-        if self._private:
-            kernel.umount(self._place, kernel.MNT_DETACH)
-
-
-@contextlib.contextmanager
-def stage_of(place: str) -> Iterator[Stage]:
-    stage = Stage(place)
-    yield stage
-    stage.end()
 
 
 # --- actions ---
@@ -343,9 +269,3 @@ def _row(named: NamedOwner, path: str, target: Root, sources: list[Root]) -> lis
         if row[0] == named["name"] and len(row) > 2 and row[2].isdigit():
             return row
     return []
-
-
-def with_stdin(fields: Mapping[str, object]) -> Any:
-    """Return a task's fields together with the large ones."""
-    with io.FileIO(0, closefd=False) as file:
-        return {**fields, **json.loads(file.readall())}

@@ -1,11 +1,12 @@
-"""Worker task: creates a container's root as a copy of its image (vfs)."""
+"""Worker tasks that copy whole trees: a container's root from its image (vfs), and the files of `import-docker`."""
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.storage.copying import copy_tree
+from engine.drivers.linux.storage.copying import Copy, copy_over, copy_tree
 
 
 def copy_root(fields: dict[str, Any]) -> None:
@@ -15,4 +16,11 @@ def copy_root(fields: dict[str, Any]) -> None:
     copy_tree(first, fields["target"])
     for other in others:
         copy_tree(other, fields["target"], missing=True)
+    kernel.syncfs(fields["target"])
+
+
+def import_tree(fields: dict[str, Any]) -> None:
+    """Copy a volume or a read-write layer with its whiteouts, and sync it. fields: source, target (exists)."""
+    source, target = (os.open(fields[name], os.O_RDONLY | os.O_DIRECTORY) for name in ("source", "target"))
+    copy_over(source, target, Copy(is_layer=True))
     kernel.syncfs(fields["target"])

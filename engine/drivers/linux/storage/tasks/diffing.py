@@ -7,15 +7,13 @@ are deleted.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import stat
 import threading
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from engine.drivers.linux.storage.confined import confined
+from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.overlay_view import (
     is_opaque,
     is_redirected,
@@ -27,7 +25,6 @@ from engine.drivers.linux.storage.spilling import sorted_names
 from engine.drivers.linux.storage.tar_writer import TreeWriter, header, left_out
 from engine.drivers.linux.storage.tree_comparison import ADDED, DELETED, MODIFIED, archive_compared, compared
 from engine.drivers.linux.storage.unpack import OPAQUE_MARKER, WHITEOUT_PREFIX
-from engine.drivers.linux.storage.worker import TaskError
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import DiffFields
@@ -37,19 +34,20 @@ def changes(fields: DiffFields) -> list[tuple[str, int]]:
     """Return (path, kind) sorted by path. fields: upper, lowers (topmost first), whole: whether upper is a complete
     tree instead of an overlay's layer."""
     found: list[tuple[bytes, int]] = []
-    with _in_upper(fields):
-        if fields.get("whole"):
-            found += compared({**fields, "upper": "."})
-        else:
-            _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
+    os.chdir(fields["upper"])  # Paths in the tree may already have the maximum length.
+    if fields.get("whole"):
+        found += compared({**fields, "upper": "."})
+    else:
+        _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
     return [(os.fsdecode(path), kind) for path, kind in sorted(found)]
 
 
 def diff_archive(fields: DiffFields) -> dict[str, Any]:
     """Write the changes as a layer and return {digest, size, content: the bytes of its files, exact: whether unpacking
-    gives the same tree}. fields: as in `changes`, and destination.
+    gives the same tree}. fields: as in `changes`, and destination, an empty file.
     The file is synced, because it becomes a blob by a rename."""
-    with open(fields["destination"], "xb+") as file, _in_upper(fields):
+    os.chdir(fields["upper"])
+    with open(fields["destination"], "rb+") as file:
         follower = _Follower(file.fileno())
         writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
         if fields.get("whole"):
@@ -69,16 +67,6 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
             "content": writer.content_bytes,
             "exact": writer.is_exact,
         }
-
-
-@contextlib.contextmanager
-def _in_upper(fields: DiffFields) -> Iterator[None]:
-    """Work in the tree, because paths in it may already have the maximum length. Only a container's has lowers, and
-    can change meanwhile."""
-    upper = fields["upper"]
-    with confined(upper) if fields["lowers"] or fields.get("whole") else contextlib.nullcontext(upper) as path:
-        os.chdir(path)
-        yield
 
 
 class _Follower:

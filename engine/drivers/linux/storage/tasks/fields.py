@@ -8,35 +8,35 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict
 
-IdRanges = list[tuple[int, int, int]]
-"""(inside, outside, count)."""
+
+class RootFields(TypedDict):
+    """A container's tree, for `container_root.enter`.
+
+    Attributes:
+        process: A descriptor of /proc/PID if the container runs, otherwise None.
+        with_mounts: Whether the mounts of a running container belong to the tree.
+        root: The root of a stopped container.
+        mounts: Its mounts, each as (tree, destination, writable).
+        working_directory: Created if it is missing, or "".
+        readonly: Whether the container's root is read-only.
+        writable: Whether the task changes the tree.
+    """
+
+    process: int | None
+    with_mounts: bool
+    root: str
+    mounts: list[tuple[str, str, bool]]
+    working_directory: str
+    readonly: bool
+    writable: bool
 
 
-class IdMaps(TypedDict):
-    uids: IdRanges
-    gids: IdRanges
-
-
-class FilesFields(TypedDict):
-    """A container's tree, for `stat`, `archive`, `export` and `extract`.
-
-    pid: of a running container, whose mounts are used; 0 for one to be mounted from lowers, upper, work and mounts
-    (source, destination, writable, subpath, lowers). place: an empty directory for that. working_directory: created if
-    it is missing, or "". running: a pid whose root can be used without its mounts, or 0. path: in the container."""
+class FilesFields(RootFields):
+    """The fields of `stat`, `archive` and `export`. container: its name, for errors."""
 
     container: str
-    pid: int
-    lowers: list[str]
-    upper: str
-    work: str
-    mounts: list[tuple[str, str, bool, str, list[str]]]
-    readonly: bool
-    working_directory: str
-    running: int
-    withheld: list[str]
-    place: str
-    id_map: IdMaps | None
     path: str
+    withheld: list[str]
 
 
 class ExtractFields(FilesFields):
@@ -68,10 +68,10 @@ class WrittenFile(TypedDict):
 
 
 class ArchiveMember(WrittenFile):
-    """A regular file of an archive, and where it was written."""
+    """A regular file of an archive, and the number that its file is named by."""
 
     name: str
-    file: str
+    number: int
 
 
 class ArchiveLink(TypedDict):
@@ -127,11 +127,9 @@ class Action(TypedDict, total=False):
 
 
 class EditFields(TypedDict):
-    """lowers: topmost first. sources: further trees, each a list of directories."""
+    """upper: the upper directory of the target, if that is an overlay."""
 
-    place: str
-    lowers: list[str]
-    upper: str
-    work: str
-    sources: list[list[str]]
+    target: str
+    upper: str | None
+    sources: list[str]
     actions: list[Action]

@@ -1,7 +1,7 @@
 """Worker task: fills empty volumes with the image's files at their mount points (copy-up).
 
-The image is read through an overlay of its layers in the worker's own mount namespace, so the kernel merges the layers,
-and links resolve inside the image. Content, owner, modes, times, xattrs and hard links are copied.
+The image is read through an overlay of its layers of its own, so the kernel merges the layers, and links resolve
+inside the image. Content, owner, modes, times, xattrs and hard links are copied.
 
 Other containers may use a volume meanwhile. The files are therefore copied into a staging directory and then moved
 beside it, so that undoing a fill deletes nothing that others wrote.
@@ -14,7 +14,6 @@ import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.storage.confined import confined
 from engine.drivers.linux.storage.copying import Copy, copy_directory_attributes, copy_entries
 from engine.drivers.linux.storage.unpack import remove_tree
 
@@ -23,52 +22,40 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def fill(fields: dict[str, Any]) -> None:
-    """fields: lowers (topmost first), place (an empty directory to mount on), id_map (of the containers that use the
-    volumes, or None; a volume's files have owners of the host, an image's do not), fills: a list of [target (the
-    volume's directory), subpath (below it), path (in the image)]. A path that the image does not have is left out."""
-    lowers = fields["lowers"]
-    if len(lowers) > 1:
-        kernel.unshare(kernel.CLONE_NEWNS)
-        kernel.mount("", "/", "", kernel.MS_REC | kernel.MS_PRIVATE)
-        kernel.mount_overlay(fields["place"], tuple(lowers), "", "", volatile=False)
-    # Opened after the mounts: an earlier fd would belong to a mount of the old namespace, and hard links cannot cross
-    # mounts.
-    root = os.open(fields["place"] if len(lowers) > 1 else lowers[0], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    for volume, subpath, path in fields["fills"]:
-        _fill_one(root, os.fsencode(path.strip("/")) or b".", volume, subpath, fields["id_map"])
+    """Fill volumes. A path that the image does not have is left out.
 
-
-def _fill_one(root: int, path: bytes, volume: str, subpath: str, id_map: Any) -> None:
-    with contextlib.ExitStack() as stack:
-        data = os.open(volume, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-        stack.callback(os.close, data)
-        target = kernel.openat2(data, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY)
-        stack.callback(os.close, target)
+    Args:
+        fields: image; fills, a list of [directory of a volume, path in the image]; id_map, of the containers that use
+            the volumes, or None. A volume's files have owners of the host, an image's do not.
+    """
+    image = os.open(fields["image"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    for volume, path in fields["fills"]:
         try:
-            source = kernel.openat2(root, path, os.O_RDONLY | os.O_DIRECTORY)
+            source = kernel.openat2(image, os.fsencode(path.strip("/")) or b".", os.O_RDONLY | os.O_DIRECTORY)
         except (FileNotFoundError, NotADirectoryError):
-            return
-        stack.callback(os.close, source)
-        mount = stack.enter_context(confined(f"/proc/self/fd/{target}"))  # Other containers may use the volume.
-        inside = os.open(mount, os.O_RDONLY | os.O_DIRECTORY)
-        stack.callback(os.close, inside)
-        copy = Copy(id_map, mount)
-        _remove_staging(inside)
-        os.mkdir(STAGING, 0o700, dir_fd=inside)
-        staging = os.open(STAGING, _DIRECTORY, dir_fd=inside)
-        stack.callback(os.close, staging)
-        copy_entries(source, staging, copy)
-        for name in os.listdir(staging):
-            kernel.move_if_missing(staging, inside, os.fsencode(name))
-        _remove_staging(inside)
-        copy_directory_attributes(source, inside, copy)
+            continue
+        target = os.open(volume, _DIRECTORY)
+        _fill_one(source, target, Copy(fields["id_map"]))
+        os.close(source)
+        os.close(target)
 
 
 def discard_fill(fields: dict[str, Any]) -> None:
-    """Delete what an unfinished fill left. fields: volume (its directory), subpath (below it)."""
-    data = os.open(fields["volume"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-        _remove_staging(kernel.openat2(data, os.fsencode(fields["subpath"]) or b".", os.O_PATH | os.O_DIRECTORY))
+    """Delete what an unfinished fill left. fields: volume (the directory that was filled; it may be missing)."""
+    with contextlib.suppress(FileNotFoundError):
+        _remove_staging(os.open(fields["volume"], _DIRECTORY))
+
+
+def _fill_one(source: int, target: int, copy: Copy) -> None:
+    _remove_staging(target)
+    os.mkdir(STAGING, 0o700, dir_fd=target)
+    staging = os.open(STAGING, _DIRECTORY, dir_fd=target)
+    copy_entries(source, staging, copy)
+    for name in os.listdir(staging):
+        kernel.move_if_missing(staging, target, os.fsencode(name))
+    os.close(staging)
+    _remove_staging(target)
+    copy_directory_attributes(source, target, copy)
 
 
 def _remove_staging(directory: int) -> None:

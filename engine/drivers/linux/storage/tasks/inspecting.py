@@ -1,7 +1,4 @@
-"""Worker tasks that describe the trees of builds: attributes and digests of files, and the difference of two trees.
-
-As in building.py, the fields come on stdin, and `place` is an empty directory for mounts.
-"""
+"""Worker tasks that describe the trees of builds: attributes and digests of files, and the difference of two trees."""
 
 from __future__ import annotations
 
@@ -17,52 +14,48 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
+from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError
 from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
 from engine.drivers.linux.storage.rooted import Root, split, walk
 from engine.drivers.linux.storage.spilling import Table, sorted_names
 from engine.drivers.linux.storage.tar_reader import REGULAR, TarError, TarReader
 from engine.drivers.linux.storage.tar_writer import TreeWriter
-from engine.drivers.linux.storage.tasks.building import stage_of, with_stdin
 from engine.drivers.linux.storage.tasks.synchronizing import described
 from engine.drivers.linux.storage.tree_comparison import archive_compared
 from engine.drivers.linux.storage.unpack import Rules, Unpacker
-from engine.drivers.linux.storage.worker import TaskError
 
 ENTRIES_MAX = 100_000
 Fields = dict[str, Any]
 
 
 def list_entries(fields: Fields) -> list[str]:
-    """Return BuildKit's `Stat` messages in base64, sorted. stdin: lowers, path, inside (list the directory's entries
+    """Return BuildKit's `Stat` messages in base64, sorted. fields: tree, path, inside (list the directory's entries
     instead of itself), pattern (for their names, or "")."""
-    fields = with_stdin(fields)
-    with stage_of(fields["place"]) as stage:
-        root = stage.readable(fields["lowers"])
-        place = root.resolve(os.fsencode(fields["path"]))
-        if root.stat(place) is None:
-            raise TaskError("not found", f"lstat {fields['path']}: no such file or directory")
-        fd = root.directory(place if fields["inside"] else split(place)[0])
-        names = [split(place)[1] or b"."]
-        if fields["inside"]:
-            pattern = fields["pattern"] or "*"
-            matching = (name for name in sorted_names(fd) if fnmatch.fnmatch(os.fsdecode(name), pattern))
-            names = list(islice(matching, ENTRIES_MAX + 1))
-        if len(names) > ENTRIES_MAX:
-            raise TaskError("invalid", f"{fields['path']} has more than {ENTRIES_MAX} entries")
-        entries = [described(fd, name, os.lstat(name, dir_fd=fd), Table()) for name in names]
-        os.close(fd)
+    root = Root(fields["tree"])
+    place = root.resolve(os.fsencode(fields["path"]))
+    if root.stat(place) is None:
+        raise TaskError("not found", f"lstat {fields['path']}: no such file or directory")
+    fd = root.directory(place if fields["inside"] else split(place)[0])
+    names = [split(place)[1] or b"."]
+    if fields["inside"]:
+        pattern = fields["pattern"] or "*"
+        matching = (name for name in sorted_names(fd) if fnmatch.fnmatch(os.fsdecode(name), pattern))
+        names = list(islice(matching, ENTRIES_MAX + 1))
+    if len(names) > ENTRIES_MAX:
+        raise TaskError("invalid", f"{fields['path']} has more than {ENTRIES_MAX} entries")
+    entries = [described(fd, name, os.lstat(name, dir_fd=fd), Table()) for name in names]
+    os.close(fd)
     for entry in entries:  # the message has UTF-8
         entry.path, entry.link = (text.decode(errors="replace").encode() for text in (entry.path, entry.link))
     return [base64.b64encode(packets.encoded(entry)).decode() for entry in entries]
 
 
 def attest_tree(fields: Fields) -> None:
-    """Write statements about the regular files of a tree. stdin: lowers, directory (exists, empty), statements (for
+    """Write statements about the regular files of a tree. fields: tree, directory (exists, empty), statements (for
     each, the text before and after its subjects, in base64)."""
-    fields = with_stdin(fields)
-    with stage_of(fields["place"]) as stage, tempfile.TemporaryFile(dir=fields["directory"]) as subjects:
-        root, separator = stage.readable(fields["lowers"]), b""
+    with tempfile.TemporaryFile(dir=fields["directory"]) as subjects:
+        root, separator = Root(fields["tree"]), b""
         for path in _regular_files(root):
             with open(root.open(path, os.O_RDONLY), "rb", buffering=0) as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -78,15 +71,13 @@ def attest_tree(fields: Fields) -> None:
 
 
 def common_file(fields: Fields) -> str:
-    """Return the first path that is a regular file in two trees, or "". stdin: trees (two lists of directories)."""
-    fields = with_stdin(fields)
-    with stage_of(fields["place"]) as stage:
-        first, second = map(stage.readable, fields["trees"])
-        seen = Table()
-        for path in _regular_files(first):
-            seen[path] = b""
-        common = (path for path in _regular_files(second) if seen.get(path) is not None)
-        return min(common, default=b"").decode(errors="replace")
+    """Return the first path that is a regular file in two trees, or "". fields: trees (two)."""
+    first, second = map(Root, fields["trees"])
+    seen = Table()
+    for path in _regular_files(first):
+        seen[path] = b""
+    common = (path for path in _regular_files(second) if seen.get(path) is not None)
+    return min(common, default=b"").decode(errors="replace")
 
 
 def _regular_files(root: Root) -> Iterator[bytes]:
@@ -96,9 +87,9 @@ def _regular_files(root: Root) -> Iterator[bytes]:
 
 
 def newest_in_archive(fields: Fields) -> int:
-    """Return the time of the newest regular file in an archive, ns; 0 if it is no archive. stdin: directory, whose only
-    file it is."""
-    directory = with_stdin(fields)["directory"]
+    """Return the time of the newest regular file in an archive, ns; 0 if it is no archive. fields: directory, whose
+    only file it is."""
+    directory = fields["directory"]
     with open(f"{directory}/{os.listdir(directory)[0]}", "rb", buffering=0) as file:
         try:
             return max((entry.mtime_ns for entry in TarReader(plain_source(file)) if entry.kind == REGULAR), default=0)
@@ -107,16 +98,11 @@ def newest_in_archive(fields: Fields) -> int:
 
 
 def subtract_tree(fields: Fields) -> None:
-    """Write the layer that makes one tree of another. stdin: lower, upper (each a list of directories), directory
+    """Write the layer that makes one tree of another. fields: lower (a list of layers), upper (a tree), directory
     (exists, empty)."""
-    fields = with_stdin(fields)
-    with (
-        stage_of(fields["place"]) as stage,
-        tempfile.TemporaryFile(buffering=0, dir=f"{fields['directory']}/..") as tar,
-    ):
+    with tempfile.TemporaryFile(buffering=0, dir=SCRATCH) as tar:
         writer = TreeWriter(tar.fileno())
-        upper = f"/proc/self/fd/{stage.readable(fields['upper']).fd}"
-        archive_compared(writer, {"upper": upper, "lowers": fields["lower"]})
+        archive_compared(writer, {"upper": fields["upper"], "lowers": fields["lower"]})
         writer.finish()
         tar.seek(0)
         target = Root(fields["directory"])

@@ -4,7 +4,6 @@ the engine's interpreter."""
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import stat
 from collections.abc import Iterator
@@ -19,12 +18,10 @@ if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import DiffFields
 
 
-def measure(_fields: dict[str, Any]) -> list[int]:
-    """Return the size of each tree; -1 if it cannot be read. stdin: a JSON list of trees, each a path, or the fields of
+def measure(fields: dict[str, Any]) -> list[int]:
+    """Return the size of each tree; -1 if it cannot be read. fields: trees, each a path, or the fields of
     tree_comparison.py to count only changed files."""
-    with open(0, "rb", closefd=False) as file:
-        trees: list[str | DiffFields] = json.loads(file.read())
-    return [_measured(tree) for tree in trees]
+    return [_measured(tree) for tree in fields["trees"]]
 
 
 def _measured(tree: str | DiffFields) -> int:

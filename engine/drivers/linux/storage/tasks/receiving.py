@@ -14,9 +14,9 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from engine.drivers.linux.sandbox.protocol import TaskError, report
 from engine.drivers.linux.storage.decompress import GZIP, MAGIC_BYTES, ZSTD, CompressionError, plain_source
 from engine.drivers.linux.storage.tar_reader import LINK, REGULAR, SYMLINK, TarError, TarReader
-from engine.drivers.linux.storage.worker import TaskError, report
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import ArchiveLink, ArchiveMember, WrittenFile
@@ -33,8 +33,8 @@ _BLOB_PREFIX = "blobs/sha256/"
 
 def receive_archive(fields: dict[str, Any]) -> dict[str, Any]:
     """Write each regular member of the archive on stdin to a file that is named by its number. fields: directory
-    (exists, empty). Returns members, a list of {name, file, digest, size, magic, tar} and, for links, {name, link}. A
-    possible layer is reported as soon as it is complete: found {file, digest, plain}."""
+    (exists, empty). Returns members, a list of {name, number, digest, size, magic, tar} and, for links, {name, link}. A
+    possible layer is reported as soon as it is complete: found {number, digest, plain}."""
     members: list[ArchiveMember | ArchiveLink] = []
     raw = io.FileIO(0, closefd=False)
     reader = TarReader(plain_source(raw))
@@ -45,8 +45,8 @@ def receive_archive(fields: dict[str, Any]) -> dict[str, Any]:
             if len(members) >= _MEMBERS_MAX:
                 raise TaskError("invalid", "too many members in the archive")
             if entry.kind == REGULAR and entry.sparse is None:
-                file = f"{fields['directory']}/{len(members)}"
-                member: ArchiveMember = {"name": name, "file": file, **_write(reader.chunks(), file, syncing.add)}
+                written = _write(reader.chunks(), f"{fields['directory']}/{len(members)}", syncing.add)
+                member: ArchiveMember = {"name": name, "number": len(members), **written}
                 members.append(member)
                 _verify_name(member)
                 _tell_layer(member)
@@ -64,7 +64,7 @@ def receive_archive(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def receive_layer(fields: dict[str, Any]) -> WrittenFile:
-    """Write stdin decompressed and return {digest, size, magic, tar}. fields: file (to be created)."""
+    """Write stdin decompressed and return {digest, size, magic, tar}. fields: file (empty)."""
     source = plain_source(io.FileIO(0, closefd=False))
 
     def chunks() -> Iterator[memoryview]:
@@ -79,7 +79,7 @@ def receive_layer(fields: dict[str, Any]) -> WrittenFile:
 
 
 def compress_layer(fields: dict[str, Any]) -> WrittenFile:
-    """Write the layer on stdin with another codec, and return {digest, size, magic, tar}. fields: file (to be created),
+    """Write the layer on stdin with another codec, and return {digest, size, magic, tar}. fields: file (empty),
     codec, level. Progress counts uncompressed bytes."""
     compressor = _compressor(fields["codec"], fields["level"])
 
@@ -93,8 +93,7 @@ def compress_layer(fields: dict[str, Any]) -> WrittenFile:
 
 
 def _compressor(codec: str, level: int | None) -> Any:
-    """Return None for `uncompressed`. Libraries are imported when needed, because a worker is also started for each
-    received layer."""
+    """Return None for `uncompressed`."""
     if codec == "uncompressed":
         return None
     if codec == "zstd":
@@ -142,7 +141,7 @@ class _Syncing:
 def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] = os.fsync) -> WrittenFile:
     """Write and hash in one pass. The file is synced, because it becomes a blob by a rename."""
     content_hash, size, head = hashlib.sha256(), 0, b""
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         for chunk in chunks:
             content_hash.update(chunk)
@@ -164,7 +163,7 @@ def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] 
 
 def _tell_layer(member: ArchiveMember) -> None:
     if member["tar"] or bytes.fromhex(member["magic"]).startswith((GZIP, ZSTD)):
-        report(found={"file": member["file"], "digest": member["digest"], "plain": member["tar"]})
+        report(found={"number": member["number"], "digest": member["digest"], "plain": member["tar"]})
 
 
 def _verify_name(member: ArchiveMember) -> None:

@@ -15,13 +15,12 @@ import stat
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
+from engine.drivers.linux.sandbox.protocol import TaskError, report
 from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.listings import skip_if_same
 from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
 from engine.drivers.linux.storage.rooted import Root, walk
 from engine.drivers.linux.storage.spilling import Table, inode_of
-from engine.drivers.linux.storage.tasks.building import stage_of
-from engine.drivers.linux.storage.worker import TaskError, report
 from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
 ENTRIES_MAX = 10_000_000
@@ -39,22 +38,24 @@ _KEPT_XATTRS = (b"user.", b"security.capability")
 
 
 def receive_files(fields: dict[str, Any]) -> dict[str, Any]:
-    """fields: directory (exists, empty), previous: that of the last transfer, or ""; listing: the name of a file beside
-    both. Returns {size, unchanged: whether everything is as in the previous one; then nothing was made; changed, names:
-    how many files are not, and the first of them}."""
-    own, last = (f"{fields[name]}/../{fields['listing']}" for name in ("directory", "previous"))
-    is_same, chunks = skip_if_same(last, _chunks()) if fields["previous"] else (False, _chunks())
+    """Receive a build context.
+
+    Args:
+        fields: directory (exists, empty); listing, an empty file for the client's list of files; previous and
+            previous_listing, those of the last transfer, or "".
+    Returns:
+        size; unchanged: whether everything is as in the previous transfer, and then nothing was made; changed and
+        names: how many files differ, and the first of them.
+    """
+    is_same, chunks = skip_if_same(fields["previous_listing"], _chunks()) if fields["previous"] else (False, _chunks())
     try:
         if is_same:
             _say(packets.framed(packets.END))
             if any(packet.kind == packets.END for packet in packets.packets(chunks)):
                 return {"size": 0, "unchanged": True, "changed": 0, "names": []}
         else:
-            with open(own, "wb") as listing:
-                result = _Receiver(fields["directory"], fields["previous"], listing).run(chunks)
-            if result["unchanged"]:  # only the times of directories differ
-                os.replace(own, last)
-            return result
+            with open(fields["listing"], "wb") as listing:
+                return _Receiver(fields["directory"], fields["previous"], listing).run(chunks)
     except PacketError as error:
         raise TaskError("invalid", f"error from sender: {error}") from error
     raise TaskError("unavailable", "the client has gone")
@@ -366,28 +367,26 @@ def _set_attributes(path: str | int, entry: Entry) -> None:
 
 
 def send_files(fields: dict[str, Any]) -> None:
-    """Send the list of all files to a client, then the files that it requests. fields: place (an empty directory),
-    lowers."""
-    with stage_of(fields["place"]) as stage:
-        root = stage.readable(fields["lowers"])
-        fd = root.directory(b"")
-        paths, names = Table(), Table()
-        for number, (path, found) in enumerate(walk(fd, b"")):
-            paths[_key(number)] = path
-            _say(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, found, names))))
-        _say(packets.framed(packets.STAT))
-        os.close(fd)
-        for packet in packets.packets(_chunks()):
-            if packet.kind == packets.REQUEST:
-                if (wanted := paths.get(_key(packet.number))) is None:
-                    raise TaskError("invalid", f"invalid file id {packet.number}")
-                _send(root, wanted, packet.number)
-            elif packet.kind == packets.END:
-                _say(packets.framed(packets.END))
-                return
-            elif packet.kind == packets.ERROR:
-                raise TaskError("system", f"error from receiver: {packet.data.decode(errors='replace')}")
-        raise TaskError("unavailable", "the client has gone")
+    """Send the list of all files to a client, then the files that it requests. fields: tree."""
+    root = Root(fields["tree"])
+    fd = root.directory(b"")
+    paths, names = Table(), Table()
+    for number, (path, found) in enumerate(walk(fd, b"")):
+        paths[_key(number)] = path
+        _say(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, found, names))))
+    _say(packets.framed(packets.STAT))
+    os.close(fd)
+    for packet in packets.packets(_chunks()):
+        if packet.kind == packets.REQUEST:
+            if (wanted := paths.get(_key(packet.number))) is None:
+                raise TaskError("invalid", f"invalid file id {packet.number}")
+            _send(root, wanted, packet.number)
+        elif packet.kind == packets.END:
+            _say(packets.framed(packets.END))
+            return
+        elif packet.kind == packets.ERROR:
+            raise TaskError("system", f"error from receiver: {packet.data.decode(errors='replace')}")
+    raise TaskError("unavailable", "the client has gone")
 
 
 def described(root: int, path: bytes, found: os.stat_result, names: Table) -> Entry:

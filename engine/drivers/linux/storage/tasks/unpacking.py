@@ -13,19 +13,20 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from engine.drivers.linux.sandbox.protocol import TaskError, report
 from engine.drivers.linux.storage.copying import copy_tree
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.inheritance import inherit
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
 from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError
-from engine.drivers.linux.storage.worker import TaskError, report
 
 _CHUNKS_AHEAD = 4
 
 
 def unpack_layer(fields: dict[str, Any]) -> dict[str, Any]:
     """fields: directory (exists, empty), hashed: whether to compute the DiffID, expects: the required DiffID ("" for
-    any), below: None, or a directory ("" for an empty one) to whose copy the layer is applied, implied (optional): a
-    file for the directories without an entry, made only if there are any; each line is a path in hex. Returns size,
+    any), below: None, or a directory ("" for an empty one) to whose copy the layer is applied, implied (optional): an
+    empty file for the directories without an entry; each line is a path in hex. Returns size,
     entries, diff_id ("" unless hashed)."""
     directory, hashed, below = fields["directory"], fields["hashed"], fields["below"]
     if below:
@@ -45,10 +46,17 @@ def unpack_layer(fields: dict[str, Any]) -> dict[str, Any]:
     found, expected = source.digest(), fields["expects"]
     if hashed and expected and found != expected:
         raise TaskError("invalid", f"layers from manifest don't match image configuration: {found} is not {expected}")
-    if "implied" in fields and any(unpacker.implied.items()):
-        with open(fields["implied"], "x") as file:
+    if "implied" in fields:
+        with open(fields["implied"], "w") as file:
             file.writelines(f"{path.hex()}\n" for path, _ in unpacker.implied.items())
     return {"size": unpacker.size, "entries": unpacker.entries, "diff_id": found if hashed else ""}
+
+
+def inherit_directories(fields: dict[str, Any]) -> None:
+    """fields: directory and implied, as `unpack_layer` has left them; lowers, topmost first."""
+    with open(fields["implied"]) as lines:
+        for line in lines:
+            inherit(fields["directory"], bytes.fromhex(line), fields["lowers"])
 
 
 class _Ahead:

@@ -1,4 +1,4 @@
-"""Removes mount points that were created for a step's process from what the step wrote.
+"""Worker task: removes mount points that were created for a step's process from what the step wrote.
 
 Source: moby/buildkit executor/stubs.go.
 """
@@ -7,23 +7,24 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Sequence
+from typing import Any
 
 from engine.drivers.linux.storage.overlay_view import is_opaque
 from engine.drivers.linux.storage.rooted import Root, split
 
 
-def remove_stubs(upper: str, places: Sequence[str], *, with_parents: bool) -> None:
-    """places: paths in the container that did not exist before. Removes those that are empty. This does not remove a
-    directory of a lower layer: without an entry in the upper layer, the lower one is visible again."""
-    root = Root(upper)
-    try:
-        for place in places:
-            path = root.resolve(os.fsencode(place))
-            while path and _remove(root, path) and with_parents:
-                path = split(path)[0]
-    finally:
-        root.close()
+def remove_stubs(fields: dict[str, Any]) -> None:
+    """Remove those of the paths that are empty. This does not remove a directory of a lower layer: without an entry in
+    the upper layer, the lower one is visible again.
+
+    Args:
+        fields: upper; paths, in the container, that did not exist before; with_parents.
+    """
+    root = Root(fields["upper"])
+    for stub in fields["paths"]:
+        path = root.resolve(os.fsencode(stub))
+        while path and _remove(root, path) and fields["with_parents"]:
+            path = split(path)[0]
 
 
 def _remove(root: Root, path: bytes) -> bool:

@@ -1,0 +1,144 @@
+"""Makes a container's file tree the root of a worker, before the worker is confined.
+
+After that, every path has the same meaning as inside the container, and no link leads out. The kernel's own file
+systems are hidden: they contain no files of the container, and dockerd's view omits them too.
+
+Source: moby daemon/containerfs_linux.go.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.linux.sandbox.protocol import Mount, TaskError
+from engine.drivers.linux.sandbox.root import NO_DEVICES, NO_PROGRAMS, cover, enter_empty_root, unshare_mounts
+from engine.drivers.linux.storage.kernel import openat2
+
+if TYPE_CHECKING:
+    from engine.drivers.linux.storage.tasks.fields import RootFields
+
+_KERNEL_FILE_SYSTEMS = frozenset(
+    b"binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts efivarfs mqueue proc securityfs sysfs tracefs".split()
+)
+_MOUNTINFO_ESCAPES = ((b"\\040", b" "), (b"\\011", b"\t"), (b"\\012", b"\n"), (b"\\134", b"\\"))
+_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+
+
+def enter(fields: RootFields, mounts: Sequence[Mount]) -> list[Mount]:
+    """Change the root, and return it as the only tree of the task. No descriptor of the host stays open.
+
+    Raises:
+        TaskError: The container has just ended.
+    """
+    own_process = os.open("/proc/self", _DIRECTORY)
+    process = fields["process"]
+    attributes = NO_DEVICES | NO_PROGRAMS | (0 if fields["writable"] else kernel.MOUNT_ATTR_RDONLY)
+    if process is not None and fields["with_mounts"]:
+        _enter_running(process, own_process, attributes)
+    elif process is None or not _enter_bare_root(process, own_process, attributes):
+        _enter_stopped(fields, mounts)
+        _restrict_tree(own_process, attributes)
+    kernel.close_all_but({0, 1, 2})
+    return [{"target": "/", "writable": fields["writable"]}]
+
+
+def _enter_running(process: int, own_process: int, attributes: int) -> None:
+    try:
+        mount_namespace = os.open("ns/mnt", os.O_RDONLY, dir_fd=process)
+        user_namespace = os.open("ns/user", os.O_RDONLY, dir_fd=process)
+        root = os.open("root", _DIRECTORY, dir_fd=process)
+    except (FileNotFoundError, ProcessLookupError):
+        raise TaskError("conflict", "container is not running") from None
+    kernel.setns(mount_namespace, kernel.CLONE_NEWNS)
+    os.fchdir(root)  # The working directory moves into the copy of the namespace.
+    unshare_mounts()
+    os.chroot(".")
+    _restrict_tree(own_process, attributes)
+    if not os.path.samestat(os.fstat(user_namespace), os.stat("ns/user", dir_fd=own_process)):
+        # From here on, owners are those that the container sees, in archives and on files.
+        kernel.setns(user_namespace, kernel.CLONE_NEWUSER)
+        os.setgroups(())
+        os.setresgid(0, 0, 0)
+        os.setresuid(0, 0, 0)
+
+
+def _enter_bare_root(process: int, own_process: int, attributes: int) -> bool:
+    """Enter the root of a running container without the mounts below it, because the kernel warns if its layers are
+    mounted a second time. Returns False if the container has just ended, or if its user namespace prevents access to
+    the mounts."""
+    own_namespace = os.open("ns/mnt", os.O_RDONLY, dir_fd=own_process)
+    try:
+        kernel.setns(os.open("ns/mnt", os.O_RDONLY, dir_fd=process), kernel.CLONE_NEWNS)
+        tree = kernel.open_tree(b"/", recursive=False)
+    except OSError:
+        kernel.setns(own_namespace, kernel.CLONE_NEWNS)
+        return False
+    kernel.set_mount_attributes(tree, b"", attributes, recursive=False)
+    os.fchdir(tree)
+    os.chroot(".")
+    return True
+
+
+def _enter_stopped(fields: RootFields, mounts: Sequence[Mount]) -> None:
+    """The mount points are resolved in the empty root, so even a mistake here could not reach the host."""
+    enter_empty_root(mounts)
+    root = os.open(fields["root"], _DIRECTORY)
+    for source, destination, _ in sorted(fields["mounts"], key=lambda mount: mount[1].count("/")):
+        if os.path.exists(source):  # It may be optional.
+            tree = kernel.open_tree(os.fsencode(source), recursive=True)
+            target = _mount_point(root, source, destination)
+            kernel.move_mount(tree, target)
+            os.close(target)
+            os.close(tree)
+    with contextlib.suppress(OSError):  # If a file is in the way, the start reports it.
+        _make_directories(root, os.fsencode(fields["working_directory"].strip("/")))
+    if fields["readonly"]:
+        kernel.set_mount_attributes(root, b"", kernel.MOUNT_ATTR_RDONLY, recursive=False)
+    os.fchdir(root)
+    os.chroot(".")
+
+
+def _restrict_tree(own_process: int, attributes: int) -> None:
+    with open(os.open("mountinfo", os.O_RDONLY, dir_fd=own_process), "rb") as lines:
+        paths = [line.split()[4] for line in lines if line.partition(b" - ")[2].split()[0] in _KERNEL_FILE_SYSTEMS]
+    for path in sorted(paths):
+        for escaped, character in _MOUNTINFO_ESCAPES:
+            path = path.replace(escaped, character)
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # It is hidden already, or a single file.
+            cover(path)
+    kernel.set_mount_attributes(-1, b"/", attributes, recursive=True)
+
+
+def _mount_point(root: int, source: str, destination: str) -> int:
+    """Return an fd of the destination inside the root; creates it if it is missing."""
+    path = os.fsencode(destination.strip("/")) or b"."
+    try:
+        return openat2(root, path, os.O_PATH)
+    except FileNotFoundError:
+        pass
+    if os.path.isdir(source):
+        _make_directories(root, path)
+    else:
+        _make_directories(root, path.rpartition(b"/")[0])
+        os.close(openat2(root, path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK, mode=0o755))
+    return openat2(root, path, os.O_PATH)
+
+
+def _make_directories(root: int, path: bytes) -> None:
+    parts = path.split(b"/") if path else []
+    for depth in range(len(parts)):
+        _make_directory(root, b"/".join(parts[: depth + 1]))
+
+
+def _make_directory(root: int, path: bytes) -> None:
+    parent, _, base = path.rpartition(b"/")
+    directory = openat2(root, parent or b".", os.O_PATH | os.O_DIRECTORY)
+    try:
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(base, 0o755, dir_fd=directory)
+    finally:
+        os.close(directory)

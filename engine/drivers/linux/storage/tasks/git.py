@@ -1,0 +1,167 @@
+"""Worker task: checks a repository out with the host's `git`.
+
+git runs without the host's configuration and without prompts, and does not use transports that name local files or
+programs. Secrets are passed in its environment, which other users cannot read.
+
+Source: moby/buildkit source/git/source.go, util/gitutil.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import string
+import subprocess
+from contextlib import suppress
+from typing import Any
+from urllib.parse import urlsplit
+
+from engine.drivers.linux.sandbox.protocol import TaskError
+
+SILENCE_S = 60
+"""A transfer fails if the server sends less than a kilobyte per second for this long."""
+_WHOLE_ONLY = ("shallow", "--depth", "not our ref", "unadvertised object")
+"""Git's error messages for servers that cannot send single commits."""
+_OUTPUT_BYTES_MAX = 1 << 20
+_TIME_DIGITS_MAX = 10
+
+
+def check_out(fields: dict[str, Any]) -> dict[str, Any]:
+    """Check out into an empty directory, and return the fields of a `Commit` (drivers/ports/repositories.py).
+
+    Args:
+        fields: directory; url, without credentials; authorization, a header's value or ""; agent, the descriptor of an
+            ssh agent's socket or None; environment, for git; and the fields of `Checkout`.
+    """
+    directory, checksum = fields["directory"], fields["checksum"]
+    if checksum and not _is_hexadecimal(checksum):
+        raise TaskError("invalid", f"invalid checksum {checksum} for Git URL, expected hex commit hash")
+    if fields["reference"].startswith("-"):
+        raise TaskError("invalid", f"invalid git ref {fields['reference']}")
+    os.umask(0o022)
+    os.chdir(directory)
+    git = _Git(fields["url"], _environment(fields))
+    reference = git.find(fields["reference"])
+    git.run("-c", "init.defaultBranch=master", "init", "--quiet")
+    git.run("remote", "add", "--", "origin", git.url)
+    fetched = git.fetch(reference)
+    commit = git.run("rev-parse", "--verify", f"{fetched}^{{commit}}")
+    # An annotated tag may be given by its own hash.
+    if not commit.startswith(checksum) and not git.run("rev-parse", fetched).startswith(checksum):
+        raise TaskError("invalid", f"expected checksum to match {checksum}, got {commit}")
+    git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
+    if fields["submodules"]:
+        git.run("submodule", "update", "--init", "--recursive", "--depth=1")
+    text = git.run("cat-file", "commit", commit)
+    time_s = _commit_time(text)
+    if fields["commit_times"]:
+        _set_times(directory, time_s * 1_000_000_000)
+    _remove_git(directory, fields["keep_git"])
+    return {"id": commit, "time_s": time_s, "text": f"{text}\n"}
+
+
+class _Git:
+    """git in the working directory, for one remote repository."""
+
+    def __init__(self, url: str, environment: dict[str, str]) -> None:
+        self.url = url
+        self._environment = environment
+
+    def find(self, reference: str) -> str:
+        """Return the full name of a reference; a commit is returned unchanged. A branch is preferred to a tag, as in
+        `git checkout`."""
+        if len(reference) in (40, 64) and _is_hexadecimal(reference) and reference == reference.lower():
+            return reference
+        if not reference:
+            for line in self.run("ls-remote", "--symref", "--", self.url, "HEAD").splitlines():
+                if line.startswith("ref: ") and line.endswith("\tHEAD"):
+                    return line.removeprefix("ref: ").removesuffix("\tHEAD")
+            raise TaskError("system", f"could not find default branch for repository: {self.url}")
+        name = reference.removeprefix("refs/")
+        output = self.run("ls-remote", "--", self.url, reference)
+        remote_names = {line.partition("\t")[2] for line in output.splitlines()}
+        for candidate in (f"refs/{name}", f"refs/heads/{name}", f"refs/tags/{name}"):
+            if candidate in remote_names:
+                return candidate
+        raise TaskError("not found", f"repository does not contain ref {reference}, output: {output!r}")
+
+    def fetch(self, reference: str) -> str:
+        """Fetch a reference and return a name for it that git understands. Only one commit is fetched, or more if the
+        server cannot send single commits."""
+        for depth in (("--depth=1",), ()):
+            try:
+                self.run("fetch", "--quiet", *depth, "--no-tags", "--", "origin", reference)
+            except TaskError as error:
+                if not any(message in error.message for message in _WHOLE_ONLY):
+                    raise
+            else:
+                return "FETCH_HEAD"
+        self.run("fetch", "--quiet", "--tags", "--", "origin", "+refs/heads/*:refs/remotes/origin/*")
+        return reference
+
+    def run(self, *arguments: str) -> str:
+        """Run git and return its output. Raises TaskError with git's error message."""
+        done = subprocess.run(("git", *arguments), env=self._environment, capture_output=True, check=False)
+        if done.returncode:
+            reason = f"git stderr:\n{_text(done.stderr)}: exit status {done.returncode}"
+            raise TaskError("system", f"failed to fetch remote {self.url}: {reason}")
+        return _text(done.stdout)
+
+
+def _environment(fields: dict[str, Any]) -> dict[str, str]:
+    unchecked = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
+    settings = {"http.lowSpeedLimit": "1000", "http.lowSpeedTime": str(SILENCE_S), "safe.directory": "*"}
+    if fields["authorization"]:
+        url = urlsplit(fields["url"])
+        settings[f"http.{url.scheme}://{url.netloc}/.extraheader"] = f"Authorization: {fields['authorization']}"
+    environment = {
+        **fields["environment"],
+        "LC_ALL": "C",
+        "HOME": "/dev/null",
+        "GIT_CONFIG_NOSYSTEM": "1",
+        "GIT_CONFIG_GLOBAL": "/dev/null",
+        "GIT_ALLOW_PROTOCOL": "http:https:ssh:git",
+        "GIT_TERMINAL_PROMPT": "0",
+        "GIT_SSH_COMMAND": f"ssh -F /dev/null -i /dev/null -o ConnectTimeout={SILENCE_S} {unchecked}",
+        "GIT_CONFIG_COUNT": str(len(settings)),
+    }
+    for number, (name, value) in enumerate(settings.items()):
+        environment |= {f"GIT_CONFIG_KEY_{number}": name, f"GIT_CONFIG_VALUE_{number}": value}
+    if fields["agent"] is not None:
+        # In the sandbox, this directory lists the worker's descriptors, also for its children.
+        environment["SSH_AUTH_SOCK"] = f"/proc/self/fd/{fields['agent']}"
+    return environment
+
+
+def _is_hexadecimal(text: str) -> bool:
+    return not text.strip(string.hexdigits)
+
+
+def _text(output: bytes) -> str:
+    return output[:_OUTPUT_BYTES_MAX].decode(errors="replace").strip()
+
+
+def _commit_time(commit: str) -> int:
+    """Return the seconds in `committer NAME <EMAIL> SECONDS ZONE`; 0 if there are none."""
+    for line in commit.splitlines():
+        if line.startswith("committer "):
+            seconds = line.rpartition(" ")[0].rpartition(" ")[2]
+            return int(seconds) if seconds.isascii() and seconds.isdecimal() and len(seconds) <= _TIME_DIGITS_MAX else 0
+    return 0
+
+
+def _set_times(directory: str, time_ns: int) -> None:
+    for folder, folders, files in os.walk(directory):
+        for name in (*folders, *files):
+            os.utime(f"{folder}/{name}", ns=(time_ns, time_ns), follow_symlinks=False)
+
+
+def _remove_git(directory: str, keep: bool) -> None:
+    """Remove all of `.git`, or only the files that differ between two checkouts of the same commit."""
+    if not keep:
+        shutil.rmtree(f"{directory}/.git", ignore_errors=True)
+        return
+    for name in ("FETCH_HEAD", "ORIG_HEAD", "logs"):
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path = f"{directory}/.git/{name}"
+            shutil.rmtree(path) if os.path.isdir(path) else os.unlink(path)

@@ -1,0 +1,5 @@
+"""A fork server that imports this module behaves as on a kernel without Landlock."""
+
+from engine.drivers.linux.sandbox import landlock
+
+landlock.version = lambda: 0

@@ -1,0 +1,106 @@
+"""The sandbox holds without the care inside it: the unpacker and COPY run without their checks of paths."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from engine.drivers.linux.storage import workers
+from engine.drivers.linux.storage.store import LinuxStorage
+from engine.errors import PortError
+from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy
+from tests.contracts.test_storage_files import root_of, rootfs_of, stream
+from tests.drivers.storage.test_unpack import LINK, archive
+from tests.support.images import layer_of
+
+pytestmark = pytest.mark.root
+SECRET = b"of the host"
+UP = "../" * 16
+
+
+@pytest.fixture(params=[(), ("tests.linux.sandbox.no_landlock",)], ids=["landlock", "no landlock"])
+async def storage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> AsyncIterator[LinuxStorage]:
+    for name, task in workers.TASKS.items():
+        imports = (*task.imports, "tests.linux.sandbox.careless", *request.param)
+        monkeypatch.setitem(workers.TASKS, name, replace(task, imports=imports))
+    storage = LinuxStorage(str(tmp_path / "root"))
+    yield storage
+    await storage.workers.launcher.retire(idle_s=0)
+
+
+@pytest.fixture
+def marker(tmp_path: Path) -> Path:
+    (tmp_path / "host").mkdir()
+    (tmp_path / "host/marker").write_bytes(SECRET)
+    return tmp_path / "host/marker"
+
+
+def hostile_archives(marker: Path) -> list[bytes]:
+    return [
+        archive((f"{UP}{marker}", {}), data=b"changed"),
+        archive((str(marker), {}), data=b"changed"),
+        archive(("../../../../host/marker", {}), data=b"changed"),
+        archive(("out", {**LINK, "linkname": str(marker.parent)}), ("out/marker", {}), data=b"changed"),
+        archive(("out", {**LINK, "linkname": str(marker)}), ("out", {}), data=b"changed"),
+        archive(("out", {**LINK, "linkname": f"{UP}{marker.parent}"}), ("out/new", {})),
+        archive(("stolen", {"type": tarfile.LNKTYPE, "linkname": f"{UP}{marker}"})),
+        archive(("out", {**LINK, "linkname": f"/proc/{os.getpid()}/root{marker.parent}"}), ("out/marker", {})),
+    ]
+
+
+def assert_unharmed(marker: Path, before: os.stat_result, data_root: str) -> None:
+    assert os.listdir(marker.parent) == ["marker"]
+    assert marker.stat().st_ctime_ns == before.st_ctime_ns
+    for directory, _, names in os.walk(data_root):
+        files = (Path(directory, name) for name in names)
+        assert not [file for file in files if not file.is_symlink() and file.is_file() and SECRET in file.read_bytes()]
+
+
+async def test_the_checks_are_really_off(storage: LinuxStorage) -> None:
+    """The worker's own directory for temporary files is outside of the layer."""
+    await rootfs_of(storage, archive(("../../tmp/escaped", {})))
+
+
+async def test_hostile_archives_reach_no_file_of_the_host(storage: LinuxStorage, marker: Path) -> None:
+    before = marker.stat()
+    container = root_of(await rootfs_of(storage, layer_of({"a": None})))
+    for number, hostile in enumerate(hostile_archives(marker)):
+        with contextlib.suppress(PortError):
+            await rootfs_of(storage, hostile)
+        with contextlib.suppress(PortError):
+            await storage.build_trees.receive(f"context{number}", stream(hostile))
+        with contextlib.suppress(PortError):
+            options = {"no_overwrite_dir_non_dir": False, "copy_uid_gid": False}
+            await storage.files.extract(container, "/a", stream(hostile), **options)
+    assert_unharmed(marker, before, storage.places.data_root)
+
+
+async def test_hostile_copies_reach_no_file_of_the_host(storage: LinuxStorage, marker: Path) -> None:
+    before, trees = marker.stat(), storage.build_trees
+    archives = [(f"{number}.tar", {"data": data}) for number, data in enumerate(hostile_archives(marker))]
+    links = archive(("out", {**LINK, "linkname": str(marker.parent)}), ("marker", {"data": b"changed"}), *archives)
+    for part in (BASE, CONTEXT):
+        await trees.receive(part, stream(links))
+    await trees.edit(NEXT, (BASE,), [copy("marker", "harmless")], [(CONTEXT,)])
+    actions = [
+        copy(f"{UP}{marker}", "stolen"),
+        copy("out/marker", "stolen"),
+        copy("../../../../host/marker", "stolen"),
+        copy("marker", f"{UP}{marker}"),
+        copy("marker", "out/marker"),
+        copy("marker", "out/new/"),
+        *(copy(name, "/", unpack=True) for name, _ in archives),
+    ]
+    for number, action in enumerate(actions):
+        with contextlib.suppress(PortError):
+            await trees.edit(f"{STEP}{number}", (BASE,), [action], [(CONTEXT,)])
+    assert await trees.read((CONTEXT,), ["out/marker", f"{UP}{marker}"]) == {}
+    assert_unharmed(marker, before, storage.places.data_root)

@@ -1,0 +1,236 @@
+"""A worker that runs an attacker's code finds no file of the host, no network and no other process."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import stat
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from engine.drivers.linux import git
+from engine.drivers.linux.sandbox import landlock
+from engine.drivers.linux.sandbox.cgroups import PREFIX
+from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, cgroup_hierarchies
+from engine.drivers.linux.sandbox.policy import Policy
+from engine.drivers.linux.sandbox.trees import Bind, OpenFile
+from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES, WRITE_LAYERS
+from engine.errors import PortError
+from tests.architecture.imports import ROOT
+from tests.support.processes import children, descendants
+
+pytestmark = pytest.mark.root
+INTRUDER = "tests.linux.sandbox.intruder"
+NO_LANDLOCK = "tests.linux.sandbox.no_landlock"
+MOST_RIGHTS = replace(WRITE_LAYERS, may_fork=True)
+"""The union of the policies of all storage tasks."""
+
+
+@pytest.fixture
+async def launcher() -> AsyncIterator[Launcher]:
+    launcher = Launcher()
+    yield launcher
+    await launcher.retire(idle_s=0)
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Path:
+    """Return the tree of a task, with a file of the host beside it."""
+    (tmp_path / "marker").write_text("of the host")
+    (tmp_path / "tree").mkdir()
+    (tmp_path / "tree/own").touch()
+    return tmp_path / "tree"
+
+
+async def run_code(launcher: Launcher, code: str, policy: Policy = MOST_RIGHTS, **fields: object) -> Any:
+    """Landlock is off, so that the first fence is tested alone."""
+    return await launcher.run(Task(f"{INTRUDER}:run_code", policy, (NO_LANDLOCK,)), {**fields, "code": code})
+
+
+async def attempt(launcher: Launcher, statements: list[str], policy: Policy = MOST_RIGHTS, **fields: object) -> Any:
+    task = Task(f"{INTRUDER}:attempt", policy, (NO_LANDLOCK,))
+    return await launcher.run(task, {**fields, "statements": statements})
+
+
+async def test_only_the_trees_of_the_task_are_reachable(launcher: Launcher, tree: Path) -> None:
+    code = "result = reachable_files('/', tree)"
+    assert await run_code(launcher, code, tree=Bind(str(tree), writable=True)) == ["own"]
+
+
+async def test_trees_on_one_mount_show_nothing_of_their_parents(launcher: Launcher, tree: Path) -> None:
+    parent = tree.parent
+    (parent / "other/diff").mkdir(parents=True)
+    (parent / "other/note").touch()
+    first, second = (
+        Bind(str(path), writable=True, shared_parent=str(parent)) for path in (tree, parent / "other/diff")
+    )
+    code = "os.link(first + '/own', second + '/link'); result = reachable_files('/', first, second)"
+    assert await run_code(launcher, code, first=first, second=second) == ["link", "own"]
+
+
+async def test_the_ways_out_of_a_root_are_closed(launcher: Launcher, tree: Path) -> None:
+    disk = os.stat(tree).st_dev
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        statements = [
+            "open(tree + '/allowed', 'w')",
+            f"open({str(tree.parent / 'marker')!r})",
+            f"os.mknod(tree + '/disk', {stat.S_IFBLK | 0o600}, {disk}); open(tree + '/disk')",
+            "os.mknod(tree + '/null', 0o20600, os.makedev(1, 3)); open(tree + '/null')",
+            "open_by_handle(tree)",
+            "os.chroot(tree)",
+            "os.mkdir('/new')",
+            "os.stat('/proc/self/exe')",
+            "os.stat('/proc/1')",
+            "checked(libc.mount(b'proc', tree.encode(), b'proc', 0, None))",
+            "checked(libc.umount2(tree.encode(), 2))",
+            "checked(libc.unshare(0x10000000))",
+            "checked(libc.setns(0, 0))",
+            "checked(libc.sethostname(b'x', 1))",
+            "checked(libc.ptrace(0, 0, 0, 0))",
+            "checked(libc.shmget(0, 4096, 0o600))",
+            "os.setuid(1)",
+            f"os.kill({os.getpid()}, 0)",
+            "os.kill(-1, 0)",
+            f"os.pidfd_open({os.getpid()})",
+            f"os.getpriority(os.PRIO_PROCESS, {os.getpid()})",
+            f"socket.socket().connect({server.getsockname()})",
+            "socket.socket(socket.AF_UNIX)",
+            "socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)",
+            "open(tree + '/code.py', 'w'); os.chdir(tree); import code",
+        ]
+        assert await attempt(launcher, statements, tree=Bind(str(tree), writable=True)) == statements[:1]
+
+
+async def test_git_has_the_network_and_little_else(launcher: Launcher, tree: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        statements = [
+            f"socket.socket().connect({server.getsockname()})",
+            "socket.socket(socket.AF_UNIX)",
+            "socket.socket(socket.AF_INET, socket.SOCK_RAW, 1)",
+            f"os.kill({os.getpid()}, 0)",
+            "os.chown(tree, 1, 1)",
+            "os.chmod('/dev/null', 0o666)",
+            "open('/usr/new', 'w')",
+            "os.stat('/etc/shadow')",
+            "os.stat('/etc/ssl/private')",
+            "os.stat('/root')",
+        ]
+        fields = {"tree": Bind(str(tree), writable=True), "host": git._host_trees()}
+        assert await attempt(launcher, statements, git.POLICY, **fields) == statements[:1]
+
+
+async def test_what_is_only_read_cannot_be_changed(launcher: Launcher, tree: Path) -> None:
+    statements = ["os.read(0, 1)", "os.fchmod(0, 0o4777)", "open('/proc/self/fd/0', 'w')", "os.chmod(tree, 0o777)"]
+    task = Task(f"{INTRUDER}:attempt", MOST_RIGHTS, (NO_LANDLOCK,))
+    with open(tree.parent / "marker") as blob:
+        fields = {"statements": statements, "tree": Bind(str(tree))}
+        assert await launcher.run(task, fields, stdin=blob.fileno()) == statements[:1]
+
+
+async def test_a_task_that_writes_blobs_can_make_only_regular_files(launcher: Launcher, tree: Path) -> None:
+    statements = ["open(tree + '/0', 'w')", "os.symlink('/etc/shadow', tree + '/1')", "os.mkfifo(tree + '/2')"]
+    assert await attempt(launcher, statements, WRITE_FILES, tree=Bind(str(tree), writable=True)) == statements[:1]
+
+
+@pytest.mark.skipif(landlock.version() < 2, reason="the kernel has no Landlock")
+async def test_landlock_holds_if_a_descriptor_of_the_host_slips_in(launcher: Launcher, tree: Path) -> None:
+    fd = os.open(tree, os.O_PATH)
+    fields = {"statements": ["os.open('../marker', os.O_RDONLY, dir_fd=fd)"], "fd": OpenFile(fd)}
+    assert await launcher.run(Task(f"{INTRUDER}:attempt", MOST_RIGHTS), fields) == []
+    assert await launcher.run(Task(f"{INTRUDER}:attempt", MOST_RIGHTS, (NO_LANDLOCK,)), fields) != []
+    os.close(fd)
+
+
+@pytest.mark.parametrize(
+    ("limits", "code", "message"),
+    [
+        ({"heap_bytes": 200 << 20}, "bytes(300 << 20)", "exceeded its memory limit of 200 MiB"),
+        ({"memory_bytes": 32 << 20}, "b'x' * (100 << 20)", "exceeded its memory limit of 32 MiB"),
+        ({"processes": 4}, "for _ in range(9): os.fork() or time.sleep(99)", "exceeded its limit of 4 processes"),
+        ({}, "for _ in range(70): os.write(2, bytes(1 << 20))", "result exceeds the limit of 64 MiB"),
+    ],
+    ids=["heap", "cgroup", "processes", "report"],
+)
+async def test_a_worker_that_hits_a_limit_fails_with_its_name(
+    launcher: Launcher, limits: dict[str, int], code: str, message: str
+) -> None:
+    with pytest.raises(PortError, match=message):
+        await run_code(launcher, code, replace(MOST_RIGHTS, **limits))
+    assert await run_code(launcher, "result = 1") == 1
+
+
+@pytest.mark.parametrize(
+    "line", [b"[]", b'{"error": 1}', b'{"error": {"fault": "x"}}', b"[" * 99_999, b"\xff"], ids=len
+)
+async def test_a_false_report_fails_only_its_task(launcher: Launcher, line: bytes) -> None:
+    with pytest.raises(PortError):
+        await run_code(launcher, f"os.write(2, {line!r} + b'\\n'); os._exit(0)")
+
+
+async def test_a_worker_that_reports_a_result_and_goes_on_is_dead_when_its_caller_continues(launcher: Launcher) -> None:
+    others = children()
+    await run_code(launcher, "os.fork() or time.sleep(99); os.write(2, b'{\"result\": 1}\\n'); time.sleep(99)")
+    (keeper,) = children() - others
+    assert len(descendants(keeper)) == 1
+
+
+async def test_a_killed_fork_server_fails_its_tasks_and_is_replaced(launcher: Launcher) -> None:
+    others = children()
+    code = "os.write(2, b'{\"ready\": 1}\\n'); os.read(0, 1)"
+    async with launcher.start(Task(f"{INTRUDER}:run_code", READ_TREES), {"code": code}, stdin=PIPE) as worker:
+        await worker.ready()
+        (keeper,) = children() - others
+        os.kill(descendants(keeper)[0], signal.SIGKILL)
+        with pytest.raises(PortError, match="the fork server has exited"):
+            await worker.outcome()
+    assert await run_code(launcher, "result = 1") == 1
+
+
+ENGINE = f"""
+import trio
+from engine.drivers.linux.sandbox.launcher import Launcher, Task
+from engine.drivers.linux.sandbox.policy import Policy
+
+async def main():
+    code = "os.write(2, b'{{\\"ready\\": 1}}' + bytes([10])); time.sleep(99)"
+    async with Launcher().start(Task("{INTRUDER}:run_code", Policy()), {{"code": code}}) as worker:
+        await worker.ready()
+        print(flush=True)
+        await trio.sleep_forever()
+
+trio.run(main)
+"""
+
+
+def test_workers_and_their_cgroups_end_with_the_engine() -> None:
+    """One that stayed would still write while the next engine recovers."""
+    with subprocess.Popen([sys.executable, "-c", ENGINE], stdout=subprocess.PIPE, cwd=ROOT) as engine:
+        try:
+            engine.stdout.readline()
+            keeper, server, worker = descendants(engine.pid)
+            cgroup = PREFIX + Path(f"/proc/{worker}/cgroup").read_text().partition(PREFIX)[2].split()[0]
+            pidfds = [os.pidfd_open(pid) for pid in (worker, server, keeper)]
+        finally:
+            engine.kill()
+    for pidfd in pidfds:
+        assert select.select([pidfd], [], [], 30)[0]
+        os.close(pidfd)
+    assert not [path for path in cgroup_hierarchies().directories if Path(path, cgroup).exists()]
+
+
+async def test_a_cancelled_task_leaves_no_descriptor(launcher: Launcher) -> None:
+    await run_code(launcher, "")
+    before = os.listdir("/proc/self/fd")
+    for delay_s in (0, 0.001, 0.05):
+        with trio.move_on_after(delay_s):
+            await run_code(launcher, "time.sleep(99)")
+    assert os.listdir("/proc/self/fd") == before
