@@ -253,3 +253,18 @@ def test_a_wait_ends_with_the_exit_though_a_policy_starts_the_container_again(en
         client.read_all()
         assert engine.json(f"/containers/{container}/json")["RestartCount"] >= 1
     assert engine.post(f"/containers/{container}/wait") == {"StatusCode": 4}
+
+
+def test_an_exec_is_running_as_soon_as_its_start_is_accepted(engine: Engine) -> None:
+    """Nomad inspects it right after the 101, and takes `Running: false` for its end."""
+    container = engine.out("run", "-d", "busybox", "sleep", "1000")
+
+    def wrong() -> object:
+        exec_id = engine.create_exec(container, "cat", AttachStdin=True, AttachStdout=True)
+        assert exec_id in engine.json(f"/containers/{container}/json")["ExecIDs"]
+        with hijacked(engine, f"/exec/{exec_id}/start", {}):
+            inspection = engine.json(f"/exec/{exec_id}/json")
+            assert engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True})[0] == 409
+        return not inspection["Running"] and inspection
+
+    never(engine, 3, wrong)

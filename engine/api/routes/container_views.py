@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
+from engine.aggregates.exec import ExecStatus
 from engine.api.context import ApiContext
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON, json_response
@@ -86,12 +87,13 @@ class _Reads:
         context = self._context
         decrypt = context.vault.open_if_possible
         state = replace(state, health=context.recent_health(state))
+        execs = context.views.execs.of(state.container_id)
         return shapes.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
             env=open_strings(context.vault, state.env),
             probes=[result.opened(decrypt) for result in state.health.log],
             networks=context.views.networks,
-            exec_ids=[exec_.exec_id for exec_ in context.views.execs.of(state.container_id) if exec_.pid],
+            exec_ids=[exec_.exec_id for exec_ in execs if exec_.status is not ExecStatus.EXITED],
             folder=context.ports.folders.path(state.container_id),
             etc_folder=context.ports.folders.path(context.views.containers.network_owner(state)),
             storage_driver=context.config.storage_driver,

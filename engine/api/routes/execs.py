@@ -63,6 +63,8 @@ def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("execs", __name__)
     ending: set[ExecID] = set()
     """Execs whose output has ended, while their exit may not be in the log yet."""
+    accepted: set[ExecID] = set()
+    """Execs with a request to start them in progress. Its client may have the 101 before the log has the start."""
 
     @routes.post("/containers/<name>/exec")
     async def create(name: str) -> Response:
@@ -76,21 +78,29 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         body = await decode_body(request, StartBody, required=False)
         state = context.views.execs.find(exec_id)
-        return await start_exec(context, state, body, request, ending)
+        if state.exec_id in accepted and state.status is not ExecStatus.EXITED:
+            raise Rejected(Reason.CONFLICT, f"exec command {state.exec_id} is already running")
+        _check_startable(context, state)
+        accepted.add(state.exec_id)
+        try:
+            return await start_exec(context, state, body, request, ending)
+        finally:
+            accepted.discard(state.exec_id)
 
     @routes.get("/exec/<exec_id>/json")
     async def inspect(exec_id: str) -> Response:
         state = context.views.execs.find(exec_id)
         if state.exec_id in ending:
             await _ended(context, state)  # a client that has seen the end of the output asks for the exit code next
-        return json_response(inspection(context, context.views.execs.find(exec_id)))
+        state = context.views.execs.find(exec_id)
+        return json_response(inspection(context, state, is_accepted=state.exec_id in accepted))
 
     @routes.post("/exec/<exec_id>/resize")
     async def resize(exec_id: str) -> Response:
         query = Query.of(current_request())
         height, width = dimension(query, "h"), dimension(query, "w")
         state = context.views.execs.find(exec_id)
-        if state.status is ExecStatus.CREATED:
+        if state.status is ExecStatus.CREATED and state.exec_id not in accepted:
             raise Rejected(Reason.INVALID, f"exec {exec_id} is not running")
         with trio.move_on_after(RESIZE_WAIT_S):
             state = await context.pump.until(EXEC, state.exec_id, lambda now: now.settled)
@@ -164,7 +174,6 @@ async def start_exec(
     now = context.clock.now_ns()
     command = StartExec(exec_id=state.exec_id, at=now, detach=body.detach, tty=body.tty, height=height, width=width)
     cause = cause_of(request)
-    _check_startable(context, state)
     if body.detach:
         return await _start_detached(context, command, cause)
     spec = state.spec
@@ -240,8 +249,12 @@ def _check_startable(context: ApiContext, state: ExecState) -> None:
         raise Rejected(Reason.CONFLICT, f"Container {state.container_id} is paused, unpause the container before exec")
 
 
-def inspection(context: ApiContext, state: ExecState) -> dict[str, Any]:
-    """`GET /exec/{id}/json`. ExitCode is null until the process has ended."""
+def inspection(context: ApiContext, state: ExecState, *, is_accepted: bool = False) -> dict[str, Any]:
+    """`GET /exec/{id}/json`. ExitCode is null until the process has ended.
+
+    Args:
+        is_accepted: Whether a request to start it is in progress.
+    """
     if context.views.containers.get(state.container_id) is None:
         raise Rejected(Reason.NOT_FOUND, f"No such exec instance: {state.exec_id}")
     spec = state.spec
@@ -252,7 +265,7 @@ def inspection(context: ApiContext, state: ExecState) -> dict[str, Any]:
     return {
         "ID": state.exec_id,
         # true from the request on, as in moby: output may reach a client before the start is in the log
-        "Running": state.status in (ExecStatus.STARTING, ExecStatus.RUNNING),
+        "Running": state.status in (ExecStatus.STARTING, ExecStatus.RUNNING) or (is_accepted and not ended),
         "ExitCode": state.exit_code if ended else None,
         "ProcessConfig": {
             "tty": spec.tty,
