@@ -26,7 +26,7 @@ from engine.aggregates.values.commit import CommitRequest
 from engine.aggregates.values.config import ContainerConfig, EndpointConfig, HostConfig
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.health import Health
-from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.ids import ContainerID, Digest, ImageID
 from engine.aggregates.values.manifest import ImageConfig
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.plugins import PluginConfig, Privilege
@@ -64,6 +64,16 @@ class ExecPreparation(Protocol):
     def prepared(self, state: ExecState) -> AbstractAsyncContextManager[None]:
         """Wraps the start of an attached exec. state: the exec after the start was requested."""
         ...
+
+
+class RemovalDelay(Protocol):
+    """Ends the delay of an automatic removal (engine/reactors/containers/removal_delay.py)."""
+
+    def skip(self, container_id: ContainerID) -> None: ...
+
+    async def release_name(self, name: str) -> None: ...
+
+    def is_delayed(self, state: ContainerState) -> bool: ...
 
 
 class NoPreparation:
@@ -387,6 +397,7 @@ class ApiContext:
     sampling: Sampling
     sizes: Sizes
     mounts: VolumeMounts
+    removal_delay: RemovalDelay
     lasting: trio.Nursery
     """For work that continues when its client disconnects. It ends with the engine."""
     execs_ahead: ExecPreparation = dataclasses.field(default_factory=NoPreparation)

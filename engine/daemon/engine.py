@@ -333,6 +333,7 @@ class Engine:
             sampling=sampling,
             sizes=Sizes(drivers.rootfs, drivers.volumes, drivers.layers, reactor_context.views, nursery),
             lasting=nursery,
+            removal_delay=reactors.containers.removal_delay,
             execs_ahead=reactors.containers.execs,
             plugin_logs=reactors.containers.log_plugins.read,
             recent_health=reactors.containers.health.recent,

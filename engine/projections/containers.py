@@ -76,6 +76,10 @@ class Containers(States[ContainerState]):
             raise Rejected(Reason.NOT_FOUND, f"No such container: {reference}")
         return state
 
+    def named(self, name: str) -> ContainerState | None:
+        """Return the container with exactly this name."""
+        return self.get(self._ids.get(name.removeprefix("/"), ""))
+
     def _named(self, name: str) -> str | None:
         """Return the id for a container's own name, or for a name that a link gives it."""
         owner_name, slash, alias = name.partition("/")

@@ -268,3 +268,30 @@ def test_an_exec_is_running_as_soon_as_its_start_is_accepted(engine: Engine) -> 
         return not inspection["Running"] and inspection
 
     never(engine, 3, wrong)
+
+
+def test_docker_py_gets_the_output_of_a_container_that_removes_itself(engine: Engine) -> None:
+    """It asks for the logs and the exit code only after the start."""
+    with engine.client() as client:
+        for _ in range(TRIES):
+            assert client.containers.run("busybox", ["echo", "hi"], auto_remove=True) == b"hi\n"
+
+
+def test_a_container_that_has_just_ended_stays_until_somebody_needs_it_gone(engine: Engine) -> None:
+    def ended() -> str:
+        container = engine.post("/containers/create?name=brief", {**body, "Cmd": ["echo", "hi"]})["Id"]
+        engine.request("POST", f"/containers/{container}/start")
+        engine.request("POST", f"/containers/{container}/wait")
+        return str(container)
+
+    def is_gone(container: str) -> bool:
+        paths = ("json", "logs?stdout=1")
+        return all(engine.request("GET", f"/containers/{container}/{path}")[0] == 404 for path in paths)
+
+    body = {"Image": "busybox", "HostConfig": {"AutoRemove": True}}
+    first, second = ended(), ended()
+    assert is_gone(first)
+    assert engine.request("DELETE", f"/containers/{second}")[0] in (204, 404)  # 404 if this machine is very slow
+    assert is_gone(second)
+    third = ended()
+    engine.wait_for(lambda: is_gone(third))

@@ -159,6 +159,12 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return self.manually_stopped or (pending is not None and pending.exits and pending.run == self.run)
 
     @property
+    def removes_itself(self) -> bool:
+        """Whether the process of a container with `--rm` has ended by itself, and the removal is not complete."""
+        has_run = not self.alive and not self.manually_stopped and self.failed_run != self.run and self.run > 0
+        return self.host.auto_remove and self.status is Status.REMOVING and has_run
+
+    @property
     def alive(self) -> bool:
         """Whether a process runs (a paused one counts)."""
         return self.status in ALIVE or (self.status is Status.REMOVING and self.unended)

@@ -243,6 +243,8 @@ class NewContainer:
     async def _execute(self, command: CreateContainer, volumes: Sequence[CreateVolume], cause: Cause) -> None:
         """Append the container with its name and volumes as one transaction. If a generated name is taken, try another
         one."""
+        if command.name:
+            await self._context.removal_delay.release_name(command.name)
         attempts = 1 if command.name else random_names.ATTEMPTS
         for attempt in range(attempts + 1):
             name = command.name

@@ -32,7 +32,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         state = context.views.containers.find(name)
         query = Query.of(request)
         wanted = log_query(query, context.clock.now_ns())
-        if state.status is Status.REMOVING:
+        if state.status is Status.REMOVING and not context.removal_delay.is_delayed(state):
             raise Rejected(Reason.CONFLICT, "can not get logs from container which is dead or marked for removal")
         log = readable_log(state, context.ports.folders.path(state.container_id))
         render = LogRenderer(

@@ -80,6 +80,7 @@ async def waiting(context: ApiContext, state: ContainerState, condition: str) ->
         case "next-exit":
             after = await context.pump.until(CONTAINER, container_id, lambda now: now.exits > exits)
         case "removed":
+            context.removal_delay.skip(container_id)
             after = await context.pump.until(
                 CONTAINER, container_id, lambda now: now.status in (Status.REMOVED, Status.ABSENT)
             )

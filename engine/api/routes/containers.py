@@ -331,6 +331,7 @@ class Verbs:
         if not name:
             raise Rejected(Reason.INVALID, "Neither old nor new names may be empty")
         name = checked_name(name)
+        await self._context.removal_delay.release_name(name)
         await self._execute(transactions.rename(self._newest(state.container_id), name), cause)
 
     async def remove(self, state: ContainerState, cause: Cause, *, force: bool, volumes: bool) -> None:
@@ -338,7 +339,8 @@ class Verbs:
             now_ns = self._context.clock.now_ns()
             return c.RemoveContainer(container_id=now.container_id, at=now_ns, force=force, volumes=volumes)
 
-        await self._execute_at_rest(state, wish, cause, freezing=True)
+        if not self._newest(state.container_id).removes_itself:
+            await self._execute_at_rest(state, wish, cause, freezing=True)
         await self.removed(state.container_id)
 
     async def unlink(self, name: str, cause: Cause) -> None:
@@ -350,6 +352,7 @@ class Verbs:
         await self._execute((c.UnlinkContainer(container_id=owner.container_id, alias=alias),), cause)
 
     async def removed(self, container_id: ContainerID) -> None:
+        self._context.removal_delay.skip(container_id)
         await self._context.pump.until(
             CONTAINER, container_id, lambda now: now.status in (Status.REMOVED, Status.ABSENT)
         )

@@ -29,6 +29,7 @@ from engine.reactors.containers.fills import Fills
 from engine.reactors.containers.network import ContainerNetwork
 from engine.reactors.containers.network_connect import NetworkConnections
 from engine.reactors.containers.pause import Freezes
+from engine.reactors.containers.removal_delay import RemovalDelay
 from engine.reactors.containers.remove import Removes
 from engine.reactors.containers.shutdown import request_stop
 from engine.reactors.containers.start import Starts
@@ -62,7 +63,8 @@ class Lifecycle:
         self._updates = Updates(context)
         self._connections = NetworkConnections(context, network)
         self._names = network.names
-        self._removes = Removes(context)
+        self.removal_delay = RemovalDelay(context)
+        self._removes = Removes(context, self.removal_delay)
         kept = context.config.live_restore
         self._survivors = [] if kept else [it for it in context.views.containers if it.alive and it.stop is None]
         self.booted = trio.Event()

@@ -12,19 +12,22 @@ from engine.aggregates.volume import ReleaseVolume, RemoveVolume, VolumeStatus
 from engine.planning import transactions
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers import plan as effects
+from engine.reactors.containers.removal_delay import RemovalDelay
 
 NAME = "lifecycle"
 
 
 class Removes:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: ReactorContext, delay: RemovalDelay) -> None:
         self._context = context
+        self._delay = delay
         self._rootfs = context.ports.rootfs
         self._folders = context.ports.folders
 
     async def remove(self, effect: effects.Remove, correlation: str) -> None:
         """First execute the effects (each is an idempotent rename), then report the outcome and release everything that
         the container held."""
+        await self._delay.wait(self._context.container(effect.container_id))
         state = self._context.container(effect.container_id)
         await self._rootfs.discard_rootfs(effect.container_id)
         await self._folders.discard(effect.container_id)
@@ -33,6 +36,7 @@ class Removes:
         execs = [RemoveExec(exec_id=exec_.exec_id) for exec_ in self._context.views.execs.of(effect.container_id)]
         outcome = transactions.removed(state, self._context.clock.now_ns(), self._context.views.networks.lookup)
         await self._context.report(NAME, correlation, *outcome, *execs)
+        self._delay.forget(effect.container_id)
 
     async def _remove_volumes(self, state: ContainerState, correlation: str) -> None:
         """Remove anonymous volumes that no other container uses. This happens before the outcome, because clients

@@ -42,6 +42,7 @@ class ContainerService:
         freezes = Freezes(context)
         ends = Ends(context, network, freezes, self._exec_ended, handle_step_exit)
         self._lifecycle = Lifecycle(context, network, mounts, self._starts, freezes, ends)
+        self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
         self._keys = KeyReactor(context)
 
