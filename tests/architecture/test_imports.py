@@ -85,8 +85,9 @@ def test_reactors_and_the_api_know_ports_and_no_concrete_driver() -> None:
 
 
 def test_only_the_bootstrap_names_concrete_drivers() -> None:
+    """`import-docker` is a client with no engine in its process, so it starts its own workers."""
     naming = {importer for importer, imported in importing("engine", "replay") if within(imported, *CONCRETE)}
-    assert {name for name in naming if not within(name, "engine.drivers")} == {"engine.bootstrap"}
+    assert {name for name in naming if not within(name, "engine.drivers", "engine.migration")} == {"engine.bootstrap"}
 
 
 def test_projections_know_aggregates_and_no_port() -> None:
