@@ -36,6 +36,7 @@ from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMCo
 ENABLE_IPV4 = "com.docker.network.enable_ipv4"
 ENABLE_IPV6 = "com.docker.network.enable_ipv6"
 _IPV4_MAPPED = ip_network("::ffff:0:0/96")
+POOLS_MAX, AUXILIARY_ADDRESSES_MAX = 128, 4096
 INTERFACE_NAME = regexp.compile(r"[^\s/:%*\"\\\x00-\x1f]{1,15}")
 """Names that the kernel accepts (net/core/dev.c, dev_valid_name) and that have no special meaning in nftables."""
 
@@ -166,6 +167,10 @@ def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tupl
 
 def validate(asked: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6: bool) -> None:
     """Raise one Rejected with all errors, as `docker network create` shows them."""
+    if len(asked) > POOLS_MAX:
+        raise Rejected(Reason.INVALID, f"a network can have at most {POOLS_MAX} subnets")
+    if sum(len(config.auxiliary or ()) for config in asked) > AUXILIARY_ADDRESSES_MAX:
+        raise Rejected(Reason.INVALID, f"a network can have at most {AUXILIARY_ADDRESSES_MAX} auxiliary addresses")
     errors: list[str] = []
     for config in asked:
         if not config.subnet:

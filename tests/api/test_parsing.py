@@ -215,7 +215,7 @@ async def test_large_bodies_delay_no_other_client_and_excessive_ones_are_refused
         answers: list[int] = []
 
         async def large() -> None:
-            body = b'{"X":[' + b"0," * 1_500_000 + b"0]}"
+            body = b'{"X":[' + (b"[" + b"0," * 10_000 + b"0],") * 150 + b"0]}"
             answers.append((await engine.ask("POST", "/body", body=body, headers=json_type))[0])
 
         async with trio.open_nursery() as nursery:

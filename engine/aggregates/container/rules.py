@@ -25,6 +25,8 @@ from engine.aggregates.values.sysctls import dotted, sysctl_path
 from engine.aggregates.values.volume_drivers import VolumeDriver
 
 HEALTH_NS_MIN = 1_000_000
+MOUNTS_MAX = 2048
+"""Including the volumes of its image, each of which is a directory and an event."""
 HOSTNAME_LENGTH_MAX = 64
 NETNS_SYSCTL = "net."
 IPC_SYSCTLS = frozenset(
@@ -62,6 +64,9 @@ def check(config: ContainerConfig, host: HostConfig, facts: RuleFacts) -> tuple[
     """Return (the configuration without what this host does not support, warnings about that). Raises Rejected for the
     first broken rule."""
     _check_config(config)
+    mounts = (config.volumes, host.binds, host.mounts, host.tmpfs, host.volumes_from)
+    if sum(len(kind or ()) for kind in mounts) > MOUNTS_MAX:
+        _invalid(f"a container can have at most {MOUNTS_MAX} mounts")
     check_restart_policy(host.restart_policy)
     if host.auto_remove and host.restart_policy.name not in ("", "no"):
         _invalid("can't create 'AutoRemove' container with restart policy")

@@ -8,20 +8,23 @@ from engine.aggregates.values import regexp
 
 CPUSET_MAX = 8192
 """The highest number accepted: a range in a request must not create a set of arbitrary size (CVE-2018-20699)."""
+_LENGTH_MAX = 5 * CPUSET_MAX
 _SPAN = regexp.compile(r"([0-9]+)(?:-([0-9]+))?")
 
 
 def numbers(text: str) -> frozenset[int]:
     """Parse a list; an empty text is an empty list. Raises ValueError in moby's words (pkg/sysinfo parseUintList)."""
-    found: set[int] = set()
+    if len(text) > _LENGTH_MAX:
+        raise ValueError(f"invalid format: longer than {_LENGTH_MAX} characters")
+    mask = 0
     for part in text.split(",") if text else ():
         match = _SPAN.fullmatch(part)
         if match is None or int(match[2] or match[1]) < int(match[1]):
             raise ValueError(f"invalid format: {text}")
         if int(match[2] or match[1]) > CPUSET_MAX:
             raise ValueError(f"value of out range, maximum is {CPUSET_MAX}")
-        found.update(range(int(match[1]), int(match[2] or match[1]) + 1))
-    return frozenset(found)
+        mask |= (2 << int(match[2] or match[1])) - (1 << int(match[1]))
+    return frozenset(number for number in range(mask.bit_length()) if mask >> number & 1)
 
 
 def ranges(wanted: Collection[int]) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from engine.aggregates.values import go_values as go
 from engine.aggregates.values import regexp
-from engine.aggregates.values.patterns import compiled
+from engine.aggregates.values.patterns import PATTERNS_LENGTH_MAX, compiled
 from engine.aggregates.values.regexp import Pattern
 
 Options = Mapping[str, str]
@@ -32,6 +32,8 @@ def flag(options: Options, name: str, *, default: bool = False) -> bool:
 
 def multiline_pattern(options: Options) -> Pattern | None:
     """Return what the first line of an event has, if events have several lines."""
+    if len(options.get(_DATETIME, "")) > PATTERNS_LENGTH_MAX:
+        raise ValueError(f"log opt '{_DATETIME}' is longer than {PATTERNS_LENGTH_MAX} characters")
     dated = regexp.sub("%(.)", lambda code: f"(?:{_STRFTIME.get(code[1], '')})", options.get(_DATETIME, ""))
     text = dated or options.get(_MULTILINE)
     return compiled(text) if text else None

@@ -75,8 +75,11 @@ def _protocol(text: str, whole: str) -> str:
 
 def exposed_ports(exposed: Iterable[str]) -> tuple[str, ...]:
     """Normalise ExposedPorts: ranges expanded, sorted by number: `("80/tcp", "8000/udp", ...)`."""
-    ranges = [parse_port_range(text) for text in exposed]
-    ports = {(number, each.protocol) for each in ranges for number in each}
+    ports: list[tuple[int, str]] = []
+    next_new = dict.fromkeys(PROTOCOLS, 0)  # Ranges may overlap, so each is counted out only beyond the earlier ones.
+    for first, last, protocol in sorted(map(msgspec.structs.astuple, map(parse_port_range, exposed))):
+        ports += ((number, protocol) for number in range(max(first, next_new[protocol]), last + 1))
+        next_new[protocol] = max(next_new[protocol], last + 1)
     return tuple(f"{number}/{protocol}" for number, protocol in sorted(ports))
 
 

@@ -8,6 +8,7 @@ Struct, and converted. Error messages are moby's (daemon/server/httputils/httput
 from __future__ import annotations
 
 import typing
+from itertools import repeat
 from typing import Any, TypeVar
 
 import msgspec
@@ -24,6 +25,10 @@ JSON = "application/json"
 DEPTH_MAX = 64
 """The maximum nesting. No body of the API needs more than ten levels; Go allows 10,000, but our decoders fail
 earlier."""
+ENTRIES_MAX = 16_384
+"""Of one array or object. Rules work on each entry on the event loop."""
+_UNLIMITED_FIELDS = frozenset({"args", "cmd", "command", "entrypoint", "exposedports", "portbindings", "ports"})
+"""Arguments, and ranges of ports, which clients count out. Only the size of the body limits them."""
 EOF = "got EOF while reading request body"
 """The words for a missing body. dockerd has others when a container is created."""
 TOO_DEEP = "invalid JSON: exceeded max depth"
@@ -81,19 +86,19 @@ def _in_gos_words(message: str, body: bytes) -> str:
     return f"invalid character {character!r} looking for beginning of {_LOOKING_FOR[found[1]]}"
 
 
-def _check_bounds(value: Any, depth: int) -> None:
-    """Refuse numbers beyond 64 bits, which Go refuses and the log cannot store, and excessive nesting."""
+def _check_bounds(value: Any, depth: int, field: str = "") -> None:
+    """Refuse numbers beyond 64 bits, which Go refuses and the log cannot store, excessive nesting, and long lists."""
     if depth == 0:
         raise Rejected(Reason.INVALID, TOO_DEEP)
-    if isinstance(value, dict):
-        value = value.values()
-    elif not isinstance(value, list):
+    if not isinstance(value, dict | list):
         if isinstance(value, int) and not -(2**63) <= value < 2**63:
             words = f"invalid JSON: json: cannot unmarshal number {value} into Go value of type int64"
             raise Rejected(Reason.INVALID, words)
         return
-    for inner in value:
-        _check_bounds(inner, depth - 1)
+    if len(value) > ENTRIES_MAX and field.lower() not in _UNLIMITED_FIELDS:
+        raise Rejected(Reason.INVALID, f"invalid JSON: {field[:64] or 'an array'} has more than {ENTRIES_MAX} entries")
+    for name, inner in value.items() if isinstance(value, dict) else zip(repeat(""), value):
+        _check_bounds(inner, depth - 1, name)
 
 
 def _check_texts(value: Any) -> None:

@@ -111,9 +111,11 @@ class RegistryClient:
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
         found: list[str] = []
         path = f"/v2/{reference.path}/tags/list"
+        bytes_left = _TAGS_BYTES_MAX
         for _ in range(_TAG_PAGES_MAX):
             ask = Ask(reference=reference, path=path, operation="list tags", credentials=credentials)
-            response, body = await self._read(ask, _TAGS_BYTES_MAX)
+            response, body = await self._read(ask, bytes_left)
+            bytes_left -= len(body)
             try:
                 found += msgspec.convert(msgspec.json.decode(body).get("tags") or [], type=list[str])
             except (*UNREADABLE, AttributeError) as error:
