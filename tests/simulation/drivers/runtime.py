@@ -29,7 +29,7 @@ from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Key, Machine, Namespace, Process
 
 T = TypeVar("T")
-PREFIX = "failed to create task for container: failed to create shim task: OCI runtime create failed: "
+PREFIX = "failed to create task for container: OCI runtime create failed: "
 
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 

@@ -9,11 +9,9 @@ import msgspec
 from engine.drivers.linux.runtime.connection import Refusal
 from engine.errors import Fault, PortError
 
-START_PREFIX = (
-    "failed to create task for container: failed to create shim task: OCI runtime create failed: "
-    "runc create failed: unable to start container process: "
-)
-FOREIGN_PREFIX = "failed to create task for container: failed to create shim task: OCI runtime create failed: "
+FOREIGN_PREFIX = "failed to create task for container: OCI runtime create failed: "
+"""Docker's message also names containerd's shim and runc, which are not involved here."""
+START_PREFIX = FOREIGN_PREFIX + "unable to start container process: "
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 
 
