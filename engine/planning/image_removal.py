@@ -53,6 +53,8 @@ class RemovalPlans:
     def of(self, text: str, *, force: bool) -> tuple[ImageState, Removal]:
         """Plan the removal of an image by id or name. Raises Rejected: NOT_FOUND, CONFLICT."""
         state = self._images.find(text)
+        if state.status is ImageStatus.REMOVING:
+            raise Rejected(Reason.NOT_FOUND, f"No such image: {text}")
         return state, self._by_id(state, force) if is_id(state, text) else self._by_name(state, text, force)
 
     def _by_name(self, state: ImageState, text: str, force: bool) -> Removal:
@@ -108,6 +110,19 @@ class RemovalPlans:
         """Return the containers that were made from the image or mount it."""
         return self._containers.using_image(state.image_id) + self._containers.mounting_image(state.image_id)
 
+    def unused_tags(self, state: ImageState) -> list[str]:
+        """Return the tags by which none of an image's containers names it; none if it has no container.
+
+        At least one tag stays. Source: moby daemon/containerd/image_prune.go.
+        """
+        users = self._containers.using_image(state.image_id)
+        if not users or self._containers.mounting_image(state.image_id):
+            return []
+        names = [user.config.image for user in users]
+        tags = sorted(state.references)
+        unused = [tag for tag in tags if not any(_needs_tag(name, tag) for name in names)]
+        return unused[:-1] if unused == tags else unused
+
     def parent_left(self, state: ImageState) -> ImageState | None:
         """Return the parent of a deleted image if it has no name and nothing uses it."""
         parent = self._images.get(state.parent) if state.parent else None
@@ -126,6 +141,17 @@ class RemovalPlans:
             and not (names_of(part) or self._images.is_part(part))
             and self.conflict(part, references=()) is None
         ]
+
+
+def _needs_tag(name: str, tag: str) -> bool:
+    """Whether a container's name for its image needs a tag. A digest would be removed with its repository's tags."""
+    try:
+        reference = parse(name)
+    except Rejected:
+        return False  # an id
+    return (
+        reference.repository == parse(tag).repository if reference.digest else str(reference.with_default_tag()) == tag
+    )
 
 
 def names_of(state: ImageState) -> tuple[str, ...]:

@@ -83,9 +83,15 @@ def test_a_container_runs_on_as_many_layers_as_docker_takes_and_not_on_one_more(
 def test_run_pulls_what_is_missing(images: Engine, tmp_path: Path) -> None:
     """CTR-02, IMG-01: after a 404 of create, the CLI pulls the image and repeats the request."""
     with registry_beside(images, tmp_path) as registry:
-        registry.push("app", "v1", IMAGE)
+        manifest = registry.push("app", "v1", IMAGE)
         name = f"{registry.address}/app:v1"
         done = images.cli("run", "--rm", name, check=False)
+        container = images.out("create", name)
+        for shape in (images.json(f"/containers/{container}/json"), *images.json("/containers/json?all=1")):
+            descriptor = shape["ImageManifestDescriptor"]
+            assert (descriptor["digest"], descriptor["platform"]["os"]) == (manifest, "linux")
+        assert "ImageManifestDescriptor" not in images.json(f"/v1.47/containers/{container}/json")
+        images.cli("rm", container)
         assert f"Unable to find image '{name}' locally" in done.stderr
         assert done.returncode == 126, "/hello is no program"
 

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import Any, cast
 
+import trio
+
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.image import ImageRemoved, ImageState
@@ -25,11 +27,14 @@ class ImageRemovals:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._plans = RemovalPlans(context.views.images, context.views.containers)
+        self._lock = trio.Lock()
+        """A plan is valid only until another removal changes the names."""
 
     async def remove(self, text: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
         """Raises Rejected: NOT_FOUND, CONFLICT. Returns when the removed layers are no longer in the store."""
-        state, removal = self._plans.of(text, force=force)
-        return await self._perform(state, removal, prune=prune, cause=cause)
+        async with self._lock:
+            state, removal = self._plans.of(text, force=force)
+            return await self._perform(state, removal, prune=prune, cause=cause)
 
     async def remove_platforms(
         self, text: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
@@ -60,6 +65,13 @@ class ImageRemovals:
         if self._plans.conflict(state, references=()) is not None:
             return []
         return await self._perform(state, Removal(names=names_of(state), delete=True), prune=True, cause=cause)
+
+    async def remove_unused_tags(self, state: ImageState, cause: Cause) -> list[Record]:
+        """For a prune of all images: remove the tags by which no container names an image that is in use."""
+        records: list[Record] = []
+        for tag in self._plans.unused_tags(state):
+            records += await self.remove(tag, force=False, prune=False, cause=cause)
+        return records
 
     # -- execution -----------------------------------------------------------------------------------------------------
 

@@ -52,7 +52,7 @@ class _Reads:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._rows = ContainerRows(context.views)
+        self._rows = ContainerRows(context.views, shows_manifests=not context.config.classic_store)
 
     def plain_listing(self, api_version: ApiVersion, *, everything: bool) -> bytes:
         return self._rows.listing(self._context.clock.now_ns(), api_version, everything=everything)
@@ -88,7 +88,7 @@ class _Reads:
         decrypt = context.vault.open_if_possible
         state = replace(state, health=context.recent_health(state))
         execs = context.views.execs.of(state.container_id)
-        return shapes.inspection(
+        inspection = shapes.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
             env=open_strings(context.vault, state.env),
             probes=[result.opened(decrypt) for result in state.health.log],
@@ -103,6 +103,7 @@ class _Reads:
             apparmor="apparmor" in context.host.security,
             api_version=api_version,
         )
+        return inspection | self._rows.manifest_field(state, api_version)
 
     def _links(self, state: ContainerState) -> list[str]:
         """Return `/db:/web/database` for each legacy link. If the linked container no longer exists, its old name is

@@ -21,6 +21,7 @@ from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match,
 from engine.api.operations.remove_image import ImageRemovals, Record
 from engine.api.params import Query, cause_of
 from engine.api.shapes import images as shapes
+from engine.api.shapes.image_manifests import manifest_descriptor
 from engine.planning.image_references import tag_reference
 
 
@@ -58,7 +59,10 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
         shape = shapes.inspect(state, config, context.config, version)
         if version >= (1, 53):
             shape |= identity_of(context, state)
-        return json_response(shape | await target_of(context, state, version, manifests=manifests))
+        shape |= await target_of(context, state, version, manifests=manifests)
+        if asked and "Descriptor" in shape:
+            shape["Descriptor"] = manifest_descriptor(context.views.images, state.image_id, name) or shape["Descriptor"]
+        return json_response(shape)
 
     @routes.get("/images/<path:name>/attestations")
     async def attestations(name: str) -> Response:
@@ -132,6 +136,8 @@ async def _prune(context: ApiContext, removals: ImageRemovals, filters: Filters)
         sizes = {str(layer.chain_id): layer.size for layer in state.layers}
         try:
             records = await removals.remove_unused(state, cause_of(request))
+            if not dangling and not records:
+                records = await removals.remove_unused_tags(state, cause_of(request))
         except Rejected:
             continue  # another request removed or used it meanwhile
         deleted += records

@@ -11,6 +11,7 @@ import msgspec
 from engine.aggregates.container.state import ContainerState
 from engine.api.shapes.container_filters import image_name
 from engine.api.shapes.containers import counts_as_running, status_text, summary
+from engine.api.shapes.image_manifests import manifest_descriptor
 from engine.projections.views import Views
 
 NS = 1_000_000_000
@@ -41,8 +42,9 @@ def _shape(api_version: tuple[int, int]) -> int:
 class ContainerRows:
     """The cached rows of one engine's API."""
 
-    def __init__(self, views: Views) -> None:
+    def __init__(self, views: Views, *, shows_manifests: bool = True) -> None:
         self._views = views
+        self._shows_manifests = shows_manifests
         self._rows: dict[tuple[str, int], _Row] = {}
         self._listings: dict[tuple[bool, int], _Listing] = {}
 
@@ -84,6 +86,13 @@ class ContainerRows:
                 key: row for key, row in self._rows.items() if self._views.containers.get(key[0]) is row.state
             }
 
+    def manifest_field(self, state: ContainerState, api_version: tuple[int, int]) -> dict[str, object]:
+        """Return `ImageManifestDescriptor`, if the container's image has a manifest."""
+        if not self._shows_manifests or api_version < (1, 48):
+            return {}
+        manifest = manifest_descriptor(self._views.images, state.image_id, state.config.image)
+        return {"ImageManifestDescriptor": manifest} if manifest else {}
+
     def _head(self, state: ContainerState, api_version: tuple[int, int]) -> bytes:
         """Return everything up to the value of the last key, `Status`."""
         document = summary(
@@ -95,4 +104,5 @@ class ContainerRows:
             link_names=self._views.containers.link_names(state.container_id),
         )
         del document["Status"]
+        document |= self.manifest_field(state, api_version)
         return bytes(msgspec.json.encode(document)[:-1]) + b',"Status":"'

@@ -14,6 +14,7 @@ from engine.aggregates.image import ImageState
 from engine.aggregates.values.descriptor import MANIFESTS
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.manifest import ATTESTATION, ATTESTATION_OF, descriptor
+from engine.projections.images import Images
 
 _DESCRIPTOR_KEYS = ("mediaType", "digest", "size", "urls", "annotations", "data", "platform", "artifactType")
 
@@ -49,6 +50,23 @@ def of_image(part: Part) -> dict[str, Any]:
     """Return the only manifest of an image that does not belong to an index."""
     assert part.state.manifest is not None, "the caller looks"
     return _image(descriptor(part.state.manifest), part)
+
+
+def manifest_descriptor(images: Images, image_id: str, name: str) -> dict[str, Any] | None:
+    """Return the descriptor of one image's manifest, with its platform; None if it has no manifest or is gone.
+
+    Args:
+        name: The user's reference, which chooses among the indexes that contain the image.
+    """
+    state = images.get(image_id)
+    if state is None:
+        return None
+    index = images.index_of(state, name)
+    manifest = state.indexes[index].manifest if index else state.manifest
+    if manifest is None or state.platform is None:
+        return None
+    platform = {key: value for key, value in msgspec.structs.asdict(state.platform).items() if value}
+    return descriptor(manifest) | {"platform": platform}
 
 
 def _image(shown: Mapping[str, Any], part: Part) -> dict[str, Any]:

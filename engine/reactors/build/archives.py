@@ -62,7 +62,8 @@ async def build_archive(
             tree = await _solve(builds, build, image, wish, emit)
         except Failed as failed:
             raise _classic_error(failed) from failed
-        image_id = await builds.exporters.to_image(build, Product(image=image, tree=tree, cache="layers"), wish.names)
+        product = Product(image=image, tree=tree, cache="layers")
+        image_id = await builds.exporters.to_image(build, product, wish.names, is_classic=True)
     await _tell_image(image_id, wish, emit)
 
 

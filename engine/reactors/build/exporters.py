@@ -6,6 +6,7 @@ are one transaction. image_outputs.py adds manifests and indexes.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Literal
@@ -65,18 +66,37 @@ class Exporters:
         self._additions = additions
 
     async def to_image(
-        self, build: Build, product: Product, names: Sequence[Reference], *, is_last: bool = True
+        self,
+        build: Build,
+        product: Product,
+        names: Sequence[Reference],
+        *,
+        is_last: bool = True,
+        is_classic: bool = False,
     ) -> ImageID:
-        """Add an image without a manifest, with these names. is_last: the build ends with it."""
+        """Add an image without a manifest, with these names.
+
+        Args:
+            is_last: The build ends with it.
+            is_classic: Record its base image as its parent. Docker's classic builder does that, and BuildKit does not.
+        """
         async with build.showing("exporting to image", self._context.clock) as shown:
             with shown.action("exporting layers"):
                 add = await self.stacked(build, await self.pack_image(build, product))
+                if is_classic:
+                    add = replace(add, parent=self._named_base(product, add.image_id))
             with shown.action(f"writing image {add.image_id}"):
                 build.images.append(add.image_id)
                 done = ReportBuildFinished(build_id=build.build_id, at=add.at, images=tuple(build.images))
                 await self._additions.add(add, cause=build.cause, names=names, also=(done,) if is_last else ())
             shown.done(f"naming to {name}" for name in names)
         return add.image_id
+
+    def _named_base(self, product: Product, image_id: ImageID) -> ImageID:
+        """Return the id of the image in the last FROM, or "". One without a name belongs to the build cache."""
+        base = self._context.views.images.get(f"sha256:{hashlib.sha256(product.image.base_config).hexdigest()}")
+        is_parent = base is not None and base.image_id != image_id and (base.references or base.repository_digests)
+        return base.image_id if base is not None and is_parent else ImageID("")
 
     async def pack(self, build: Build, parts: Iterable[Part], latest_s: int | None = None) -> dict[Part, ImportedLayer]:
         """Write the blobs of those parts that steps wrote."""

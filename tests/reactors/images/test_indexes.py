@@ -74,6 +74,8 @@ async def test_a_name_stays_with_the_platform_that_runs_here(tmp_path: Path) -> 
         assert await listed(engine, 'filters={"dangling":["true"]}') == []
         _, shown = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
         assert (shown["Id"], shown["Architecture"]) == (ARM64.image_id, "arm64")
+        assert shown["Descriptor"]["digest"] == digest(ARM64.manifest)
+        assert shown["Descriptor"]["platform"] == {"os": "linux", "architecture": "arm64"}
         assert (await engine.ask("GET", f"/images/multi/history?platform={ARM}"))[1][0]["Id"] == ARM64.image_id
         _, shown = await engine.ask("GET", "/images/multi/json?manifests=1")
         assert [each["Available"] for each in shown["Manifests"]] == [True, True]
