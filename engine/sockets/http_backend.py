@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import ipaddress
 import math
 import ssl
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 import httpcore
 import trio
 
 from engine.sockets.tls_stream import TlsStream, socket_of
 
+Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
+
 
 class NetworkBackend(httpcore.AsyncNetworkBackend):
-    """Pass this as `network_backend` to every pool of httpcore."""
+    """Pass this as `network_backend` to every pool of httpcore.
+
+    Args:
+        subnets: If there are any, TCP connections go only to addresses in them.
+    """
+
+    def __init__(self, subnets: Sequence[Subnet] = ()) -> None:
+        self._subnets = subnets
 
     async def connect_tcp(
         self,
@@ -26,7 +36,19 @@ class NetworkBackend(httpcore.AsyncNetworkBackend):
     ) -> httpcore.AsyncNetworkStream:
         assert not socket_options
         with _translated(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
-            return _NetworkStream(await trio.open_tcp_stream(host, port, local_address=local_address))
+            *alternatives, last = await self._allowed_addresses(host, port) if self._subnets else [host]
+            for address in alternatives:
+                with suppress(OSError):
+                    return _NetworkStream(await trio.open_tcp_stream(address, port, local_address=local_address))
+            return _NetworkStream(await trio.open_tcp_stream(last, port, local_address=local_address))
+
+    async def _allowed_addresses(self, host: str, port: int) -> list[str]:
+        answers = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
+        addresses = (ipaddress.ip_address(answer[4][0]) for answer in answers)
+        allowed = [str(address) for address in addresses if any(address in subnet for subnet in self._subnets)]
+        if not allowed:
+            raise httpcore.ConnectError(f"{host} no longer has an address in an insecure range")
+        return allowed
 
     async def connect_unix_socket(
         self,

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import AsyncIterable, AsyncIterator, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
 
 import httpcore
 import httpx
 
-from engine.sockets.http_backend import NetworkBackend
+from engine.sockets.http_backend import NetworkBackend, Subnet
 from engine.sockets.proxy_rules import proxy_for
 
 IDLE_CONNECTIONS_MAX = 4
@@ -39,9 +39,11 @@ class HttpTransport(httpx.AsyncBaseTransport):
 
     Args:
         tls: The settings for servers. None for httpx's default.
+        subnets: If there are any, direct connections go only to addresses in them.
     """
 
-    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, tls: ssl.SSLContext | None = None, subnets: Sequence[Subnet] = ()) -> None:
+        self._subnets = subnets
         self._tls = tls or httpx.create_ssl_context()
         self._pools: dict[str, httpcore.AsyncConnectionPool] = {}
         """By the URL of the proxy; "" for direct connections."""
@@ -76,7 +78,7 @@ class HttpTransport(httpx.AsyncBaseTransport):
                 max_connections=None,
                 max_keepalive_connections=IDLE_CONNECTIONS_MAX,
                 keepalive_expiry=IDLE_S,
-                network_backend=NetworkBackend(),
+                network_backend=NetworkBackend(() if proxy_url else self._subnets),
             )
         return self._pools[proxy_url]
 

@@ -23,7 +23,7 @@ from engine.drivers.registry.auth import challenges
 from engine.drivers.registry.downloads import download
 from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable
 from engine.drivers.registry.http import SILENCE_S, bounded, url_of
-from engine.drivers.registry.policy import HUB_LOGIN_SERVERS, Endpoint, RegistryPolicy, endpoints
+from engine.drivers.registry.policy import HUB_LOGIN_SERVERS, Endpoint, RegistryPolicy
 from engine.drivers.registry.searching import search
 from engine.drivers.registry.session import Ask, Session
 from engine.drivers.registry.uploads import Uploads
@@ -42,7 +42,6 @@ class RegistryClient:
     def __init__(
         self, policy: RegistryPolicy, *, backoff_s: tuple[float, ...] = BACKOFF_S, silence_s: float = SILENCE_S
     ) -> None:
-        self._policy = policy
         self._backoff_s = backoff_s
         self._session = Session(policy, silence_s)
         self._uploads = Uploads(self._session, ATTEMPTS, backoff_s)
@@ -55,7 +54,6 @@ class RegistryClient:
 
     def configure(self, policy: RegistryPolicy) -> None:
         """Use another policy, from the next request on."""
-        self._policy = policy
         self._session.configure(policy)
 
     async def aclose(self) -> None:
@@ -113,7 +111,7 @@ class RegistryClient:
         path = f"/v2/{reference.path}/tags/list"
         bytes_left = _TAGS_BYTES_MAX
         for _ in range(_TAG_PAGES_MAX):
-            ask = Ask(reference=reference, path=path, operation="list tags", credentials=credentials)
+            ask = Ask(reference=reference, path=path, operation="list tags", credentials=credentials, by_tag=True)
             response, body = await self._read(ask, bytes_left)
             bytes_left -= len(body)
             try:
@@ -141,7 +139,7 @@ class RegistryClient:
         host = server.rpartition("://")[2].partition("/")[0]
         domain = DEFAULT_DOMAIN if host in HUB_LOGIN_SERVERS else host
         trouble: PortError | None = None
-        for endpoint in endpoints(self._policy, domain):
+        for endpoint in await self._session.hosts.default_endpoints(domain):
             if endpoint.mirror:
                 continue
             try:
@@ -216,6 +214,7 @@ def _manifest_request(
         method=method,
         path=f"/v2/{reference.path}/manifests/{reference.digest or reference.tag or 'latest'}",
         operation="pull manifest",
+        by_tag=not reference.digest,
         credentials=credentials,
         headers={"Accept": _ACCEPT},
         to_pull=to_pull,

@@ -30,7 +30,9 @@ async def download(
     if not target.host:
         raise PortError("download", f'Get "{url}": http: no Host in request URL', fault=Fault.INVALID)
     try:
-        async with transport.stream(request.method, url, headers=headers or {}, content=request.body) as response:
+        async with transport.stream(
+            request.method, url, headers=headers or {}, content=request.body, for_registry=False
+        ) as response:
             if response.status_code >= 400:
                 raise await _refusal(response, url)
             yield WebContent(

@@ -18,8 +18,18 @@ from typing import NamedTuple
 import httpx
 import trio
 
-from engine.drivers.registry.policy import RegistryPolicy, is_insecure, tls_context, trust_state
+from engine.drivers.registry.hosts import Hosts
+from engine.drivers.registry.policy import (
+    RegistryPolicy,
+    TlsSettings,
+    apply_settings,
+    insecure_ranges,
+    is_insecure,
+    tls_context,
+    trust_state,
+)
 from engine.errors import Fault, PortError
+from engine.sockets.http_backend import Subnet
 from engine.sockets.http_transport import HttpTransport
 
 ERROR_BYTES_MAX = 64 << 10
@@ -43,13 +53,16 @@ class _ClientKey(NamedTuple):
     host: str
     verify: bool
     trust: tuple[tuple[str, int], ...]
+    settings: TlsSettings
+    subnets: tuple[Subnet, ...]
+    """If there are any, connections go only into them."""
 
 
 class Transport:
     """Sends requests. Call `aclose` at the end."""
 
     def __init__(self, policy: RegistryPolicy, silence_s: float = SILENCE_S) -> None:
-        self.policy = policy
+        self.hosts = Hosts(policy)
         self._timeout = httpx.Timeout(connect=_CONNECT_S, read=silence_s, write=silence_s, pool=None)
         self._clients: dict[_ClientKey, httpx.AsyncClient] = {}
         """The least recently used comes first."""
@@ -70,16 +83,21 @@ class Transport:
         content: AsyncIterator[bytes] | bytes | None = None,
         data: Mapping[str, str] | None = None,
         verify: bool = True,
+        for_registry: bool = True,
     ) -> AsyncIterator[httpx.Response]:
         """Send one request and yield the response with its body unread. Raises httpx.HTTPError, and PortError for too
-        many redirects."""
-        target = url_of(url)
+        many redirects.
+
+        Args:
+            for_registry: Apply what is known about the endpoints of registries (hosts.py).
+        """
+        first = target = url_of(url)
         sent = dict(headers)
         for _ in range(_REDIRECTS_MAX):
             _check_host(target)
-            host = _host(target)
+            key = self._key(_host(target), verify=verify, for_registry=for_registry, is_redirected=target is not first)
             async with (
-                self._client(host, verify=verify and not is_insecure(self.policy, host)) as client,
+                self._client(key) as client,
                 client.stream(method, target, headers=sent, content=content, data=data) as response,
             ):
                 place = response.headers.get("location")
@@ -113,11 +131,21 @@ class Transport:
         async with self.stream(method, url, headers=headers, data=data, content=content, verify=verify) as response:
             return response, await bounded(response, limit)
 
+    def _key(self, host: str, *, verify: bool, for_registry: bool, is_redirected: bool) -> _ClientKey:
+        policy = self.hosts.policy
+        settings = self.hosts.tls_settings(host) if for_registry else TlsSettings()
+        is_named_insecure = is_insecure(policy, host)
+        resolves_to_insecure = for_registry and not is_named_insecure and self.hosts.is_insecure(host)
+        # The caller's reason not to verify may be an earlier lookup, which has been replaced since.
+        is_confined = resolves_to_insecure or not (verify or is_named_insecure or is_redirected)
+        verify = verify and not (is_named_insecure or resolves_to_insecure or settings.skip_verify)
+        subnets = insecure_ranges(policy) if is_confined else ()
+        return _ClientKey(host, verify, trust_state(policy, host), settings, subnets)
+
     @asynccontextmanager
-    async def _client(self, host: str, *, verify: bool) -> AsyncIterator[httpx.AsyncClient]:
+    async def _client(self, key: _ClientKey) -> AsyncIterator[httpx.AsyncClient]:
         """Lend the client for a host. Afterwards, close idle clients beyond the limit, the oldest first."""
-        key = _ClientKey(host, verify, trust_state(self.policy, host))
-        client = self._clients.pop(key, None) or self._new_client(host, verify=verify)
+        client = self._clients.pop(key, None) or self._new_client(key)
         self._clients[key] = client
         self._requests[key] += 1
         try:
@@ -130,11 +158,13 @@ class Transport:
                 for unused in surplus:
                     await unused.aclose()
 
-    def _new_client(self, host: str, *, verify: bool) -> httpx.AsyncClient:
+    def _new_client(self, key: _ClientKey) -> httpx.AsyncClient:
+        tls = tls_context(self.hosts.policy, key.host, verify=key.verify)
+        apply_settings(tls, key.settings)
         return httpx.AsyncClient(
-            transport=HttpTransport(tls_context(self.policy, host, verify=verify)),
+            transport=HttpTransport(tls, key.subnets),
             timeout=self._timeout,
-            headers={"User-Agent": self.policy.user_agent, "Accept-Encoding": "identity"},
+            headers={"User-Agent": self.hosts.policy.user_agent, "Accept-Encoding": "identity"},
             cookies=_NoCookies(),
             follow_redirects=False,
         )

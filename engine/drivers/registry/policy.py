@@ -9,16 +9,24 @@ from __future__ import annotations
 import ipaddress
 import os
 import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Literal
 
 import msgspec
 
 from engine.aggregates.values.reference import DEFAULT_DOMAIN
 from engine.errors import Fault, PortError
+from engine.sockets.http_backend import Subnet
 
 HUB_HOST = "registry-1.docker.io"
 HUB_LOGIN_SERVERS = frozenset({"", DEFAULT_DOMAIN, "index.docker.io", HUB_HOST})
 _LOOPBACK = ipaddress.ip_network("127.0.0.0/8")
 _IPV6_LOOPBACK = ipaddress.ip_network("::1/128")
+Capability = Literal["pull", "resolve", "push", "referrers"]
+"""`pull`: content by its digest. `resolve`: tags, which need more trust."""
+READING: frozenset[Capability] = frozenset({"pull", "resolve"})
+EVERYTHING: frozenset[Capability] = frozenset({"pull", "resolve", "push"})
 
 
 class RegistryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,30 +39,58 @@ class RegistryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     user_agent: str = "docker/28.0.0 ishmael"
 
 
+class TlsSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's settings from `hosts.toml`. The paths in `clients` are a certificate and its key."""
+
+    authorities: tuple[str, ...] = ()
+    clients: tuple[tuple[str, str], ...] = ()
+    skip_verify: bool = False
+
+
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """One address of a registry. base: `https://registry-1.docker.io`, without a slash at the end."""
+    """One address of a registry.
+
+    Attributes:
+        base: `https://registry-1.docker.io`, without a slash at the end.
+        mirror: It is not the registry's own host, and never gets its credentials.
+        namespace: The registry's domain, for a mirror that serves several; else "".
+    """
 
     base: str
     host: str
     verify: bool = True
     mirror: bool = False
+    api_path: str = "/v2"
+    namespace: str = ""
+    capabilities: frozenset[Capability] = EVERYTHING
+    headers: tuple[tuple[str, str], ...] = ()
+    tls: TlsSettings = TlsSettings()
+
+    def url(self, path: str) -> str:
+        """Return the URL for a path that begins with `/v2`."""
+        url = self.base + (self.api_path + path.removeprefix("/v2") if path.startswith("/v2/") else path)
+        return f"{url}{'&' if '?' in url else '?'}ns={self.namespace}" if self.namespace else url
 
 
-def endpoints(policy: RegistryPolicy, domain: str) -> tuple[Endpoint, ...]:
+def endpoints(
+    policy: RegistryPolicy, domain: str, accepts_insecure: Callable[[str], bool] | None = None
+) -> tuple[Endpoint, ...]:
     """Return the endpoints for a repository of `domain`, in order: mirrors, https, and for an insecure registry also
-    http."""
+    http.
+
+    Args:
+        accepts_insecure: Replaces `is_insecure`, for a caller that resolves names.
+    """
+    accepts_insecure = accepts_insecure or partial(is_insecure, policy)
     found = []
     if domain == DEFAULT_DOMAIN:
         for mirror in policy.mirrors:
             scheme, _, rest = mirror.rstrip("/").rpartition("://")
             host = rest.partition("/")[0]
-            found.append(
-                Endpoint(
-                    base=f"{scheme or 'https'}://{rest}", host=host, verify=not is_insecure(policy, host), mirror=True
-                )
-            )
+            base, verify = f"{scheme or 'https'}://{rest}", not accepts_insecure(host)
+            found.append(Endpoint(base=base, host=host, verify=verify, mirror=True, capabilities=READING))
     host = HUB_HOST if domain == DEFAULT_DOMAIN else domain
-    insecure = is_insecure(policy, host)
+    insecure = accepts_insecure(host)
     found.append(Endpoint(base=f"https://{host}", host=host, verify=not insecure))
     if insecure:
         found.append(Endpoint(base=f"http://{host}", host=host, verify=False))
@@ -62,18 +98,16 @@ def endpoints(policy: RegistryPolicy, domain: str) -> tuple[Endpoint, ...]:
 
 
 def is_insecure(policy: RegistryPolicy, host: str) -> bool:
-    """Whether invalid certificates and plain HTTP are accepted. Names are not resolved, except `localhost`. moby
-    resolves them to match CIDRs, which makes the result depend on the name server."""
-    name = _host_name(host)
+    """Whether invalid certificates and plain HTTP are accepted. Names other than `localhost` are resolved by
+    hosts.py, not here."""
+    name = host_name(host)
     if host in policy.insecure or name in policy.insecure or name == "localhost":
         return True
     try:
         address = ipaddress.ip_address(name.strip("[]"))
     except ValueError:
         return False
-    if address in _LOOPBACK or address in _IPV6_LOOPBACK:
-        return True
-    return any(address in network for network in _networks(policy.insecure))
+    return any(address in subnet for subnet in insecure_ranges(policy))
 
 
 def trust_state(policy: RegistryPolicy, host: str) -> tuple[tuple[str, int], ...]:
@@ -113,6 +147,17 @@ def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLCo
     return context
 
 
+def apply_settings(context: ssl.SSLContext, settings: TlsSettings) -> None:
+    """Add the certificates that a `hosts.toml` names. Raises PortError."""
+    try:
+        for path in settings.authorities:
+            context.load_verify_locations(cafile=path)
+        for path, key in settings.clients:
+            context.load_cert_chain(path, key, password="")
+    except OSError as error:
+        raise _bad_certificates(f"{path}: {error}") from error
+
+
 def _load_client_certificate(context: ssl.SSLContext, path: str, names: list[str]) -> None:
     key = os.path.basename(path)[:-5] + ".key"
     if key not in names:
@@ -125,10 +170,11 @@ def _bad_certificates(words: str) -> PortError:
     return PortError("registry", words, fault=Fault.INVALID)
 
 
-def _networks(entries: tuple[str, ...]) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
-    return [ipaddress.ip_network(entry, strict=False) for entry in entries if "/" in entry]
+def insecure_ranges(policy: RegistryPolicy) -> tuple[Subnet, ...]:
+    configured = (ipaddress.ip_network(entry, strict=False) for entry in policy.insecure if "/" in entry)
+    return (_LOOPBACK, _IPV6_LOOPBACK, *configured)
 
 
-def _host_name(host: str) -> str:
+def host_name(host: str) -> str:
     name, colon, port = host.rpartition(":")
     return name if colon and port.isdecimal() else host

@@ -13,7 +13,7 @@ from engine.aggregates.values.reference import DEFAULT_DOMAIN, LEGACY_DEFAULT_DO
 from engine.drivers.ports.registry import Credentials, SearchResult
 from engine.drivers.registry.auth import challenges
 from engine.drivers.registry.errors import UNREADABLE, unreachable
-from engine.drivers.registry.policy import Endpoint, endpoints
+from engine.drivers.registry.policy import Endpoint
 from engine.drivers.registry.session import Session
 from engine.errors import Fault, PortError
 
@@ -30,7 +30,7 @@ async def search(
     session: Session, domain: str, term: str, limit: int, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
     """See engine/drivers/ports/registry.py, Registry.search."""
-    places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else endpoints(session.policy, domain)
+    places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else await session.hosts.default_endpoints(domain)
     failures: list[PortError] = []
     for endpoint in places:
         url = str(httpx.URL(f"{endpoint.base}/v1/search", params={"q": term, "n": limit}))
@@ -46,7 +46,7 @@ async def search(
             f". If this private registry supports only HTTP or HTTPS with an unknown CA certificate, add "
             f"`--insecure-registry {domain}` to the daemon's arguments. In the case of HTTPS, if you have access to "
             f"the registry's CA certificate, no need for the flag; place the CA certificate at "
-            f"{session.policy.certs_dir}/{domain}/ca.crt"
+            f"{session.hosts.policy.certs_dir}/{domain}/ca.crt"
         )
         words = f"invalid registry endpoint {where}: {failures[0].message}{hint}"
         raise PortError("search", words, fault=Fault.INVALID)

@@ -17,7 +17,7 @@ from engine.drivers.ports.registry import Credentials
 from engine.drivers.registry.auth import Challenge, Tokens, challenges, forget_oldest
 from engine.drivers.registry.errors import is_tls_failure, refusal, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
-from engine.drivers.registry.policy import Endpoint, RegistryPolicy, endpoints, is_insecure
+from engine.drivers.registry.policy import Endpoint, RegistryPolicy
 from engine.errors import Fault, PortError
 
 READ, WRITE = "pull", "pull,push"
@@ -38,6 +38,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     content: Callable[[], AsyncIterator[bytes]] | bytes | None = None
     also: tuple[str, ...] = ()
     to_pull: bool = True
+    by_tag: bool = False
     expected: frozenset[int] = frozenset({200, 201, 202, 206})
 
 
@@ -45,15 +46,15 @@ class Session:
     """See the module. Call `aclose` at the end."""
 
     def __init__(self, policy: RegistryPolicy, silence_s: float = SILENCE_S) -> None:
-        self.policy = policy
         self.transport = Transport(policy, silence_s)
+        self.hosts = self.transport.hosts
         self.tokens = Tokens(self.transport.send, self._may_send_credentials)
         self._challenges: dict[str, tuple[Challenge, ...]] = {}
         self._working: dict[str, Endpoint] = {}
 
     def configure(self, policy: RegistryPolicy) -> None:
         """Use another policy, from the next request on."""
-        self.policy = self.transport.policy = policy
+        self.hosts.policy = policy
         self._working.clear()
 
     async def aclose(self) -> None:
@@ -65,7 +66,7 @@ class Session:
         error never hides the registry's."""
         trouble: PortError | httpx.TransportError | None = None
         domain = ask.reference.domain
-        candidates = self._candidates(domain, writing=ask.actions != READ)
+        candidates = await self._candidates(ask)
         if "://" in ask.path:  # A URL from the registry is valid only for its own host, so no other endpoint is tried.
             candidates = tuple(one for one in candidates if _same_origin(ask.path, one.base))[:1] or candidates[:1]
         was_working = False
@@ -90,28 +91,34 @@ class Session:
         """Return the PortError for an exception of `open` or of reading a body."""
         if isinstance(error, PortError):
             return error
-        base = endpoints(self.policy, ask.reference.domain)[-1].base
+        base = self.hosts.known_endpoints(ask.reference.domain)[-1].base
         if is_tls_failure(error):
             base = f"https://{base.rpartition('://')[2]}"
         return unreachable(error, f"{base}/v2/", ask.operation)
 
-    def _candidates(self, domain: str, *, writing: bool) -> tuple[Endpoint, ...]:
-        """Return the endpoints in order. If both https and http are allowed, the one that last worked comes first.
-        Mirrors are used only for reading."""
-        found = endpoints(self.policy, domain)
-        mirrors = tuple(endpoint for endpoint in found if endpoint.mirror and not writing)
-        own = tuple(endpoint for endpoint in found if not endpoint.mirror)
+    async def _candidates(self, ask: Ask) -> tuple[Endpoint, ...]:
+        """Return the endpoints that may serve a request, in order. Raises PortError.
+
+        If both https and http are allowed, the one that last worked comes first. All parts of a push go to one host.
+        """
+        domain = ask.reference.domain
+        needed = "push" if ask.actions != READ else "resolve" if ask.by_tag else "pull"
+        capable = [endpoint for endpoint in await self.hosts.endpoints(domain) if needed in endpoint.capabilities]
+        if not capable:
+            raise PortError(ask.operation, f"no host of {domain} has the capability {needed}", fault=Fault.INVALID)
+        if needed == "push":
+            capable = [endpoint for endpoint in capable if endpoint.host == capable[0].host]
         working = self._working.get(domain)
-        if working in own:
-            own = (working, *(endpoint for endpoint in own if endpoint != working))
-        return (*mirrors, *own)
+        mirrors = [endpoint for endpoint in capable if endpoint.mirror]
+        own = [endpoint for endpoint in capable if not endpoint.mirror]
+        return (*mirrors, *sorted(own, key=lambda endpoint: endpoint != working))
 
     async def _ask(self, stack: AsyncExitStack, endpoint: Endpoint, ask: Ask) -> httpx.Response:
         """Send the request to one endpoint. If it answers with a challenge, authenticate and send it once more."""
-        url = str(url_of(ask.path)) if "://" in ask.path else endpoint.base + ask.path
+        url = str(url_of(ask.path)) if "://" in ask.path else endpoint.url(ask.path)
         given = ask.credentials or Credentials()
         own = None if endpoint.mirror else given.secret  # a mirror must not receive the registry's credentials
-        headers = {**given.meta, **ask.headers}
+        headers = {**given.meta, **dict(endpoint.headers), **ask.headers}
         scope = " ".join((f"repository:{ask.reference.path}:{ask.actions}", *ask.also))
         offered = self._challenges.get(endpoint.base, ())
         if own is None:  # The registry may have stopped asking for a password, or ask only for some repositories.
@@ -154,7 +161,7 @@ class Session:
         raise refusal(response, body, ask.reference if pulling else None, ask.operation)
 
     def _may_send_credentials(self, realm: httpx.URL) -> bool:
-        return realm.scheme == "https" or is_insecure(self.policy, realm.netloc.decode())
+        return realm.scheme == "https" or self.hosts.is_insecure(realm.netloc.decode())
 
 
 def _same_origin(one: str, other: str) -> bool:

@@ -374,11 +374,14 @@ def test_a_client_certificate_without_its_key_is_told(tmp_path: Path) -> None:
 
 
 class Names(trio.abc.HostnameResolver):
-    """Resolves registry.test to this machine."""
+    """Resolves registry.test to this machine, by default to an address that is in no insecure range."""
+
+    def __init__(self, address: str = "0.0.0.0") -> None:
+        self.address = address
 
     async def getaddrinfo(self, host: Any, port: Any, *rest: Any, **more: Any) -> Any:
         assert host in (b"registry.test", "registry.test"), host
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", int(port)))]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (self.address, int(port)))]
 
     async def getnameinfo(self, *unused: Any) -> Any:
         raise AssertionError("nobody asks")
