@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.mounts import mount_points
+from engine.drivers.linux.user_paths import mount_points
 from tests.support.engine import Engine, running_engine
 
 pytestmark = pytest.mark.root

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import trio
 
+from engine.drivers.linux import user_paths
 from engine.errors import Fault, PortError
 from engine.oci.cdi import Specification
 from engine.oci.resources import DeviceNode
@@ -25,6 +27,9 @@ class LinuxHostDevices:
     """The HostDevices port."""
 
     async def find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
+        return await user_paths.access(path_on_host, partial(self._find, path_on_host, path_in_container, access))
+
+    def _find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
         inside = path_in_container or path_on_host
         try:
             found = os.stat(path_on_host)
@@ -48,7 +53,7 @@ class LinuxHostDevices:
     async def numbers(self, path: str) -> tuple[int, int]:
         """Return (major, minor) of the device of a block I/O limit. Raises PortError with the words of moby's stat."""
         try:
-            found = os.stat(path)
+            found = await user_paths.access(path, partial(os.stat, path))
         except OSError as error:
             words = f"stat {path}: {(error.strerror or '').lower()}"
             raise PortError("device", words, errno=error.errno or 0) from error

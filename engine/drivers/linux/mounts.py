@@ -15,7 +15,9 @@ import trio
 
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import VolumeName
+from engine.drivers.linux import user_paths
 from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.user_paths import mount_points
 from engine.drivers.linux.volume.options import is_mounted_at_use
 from engine.drivers.ports.drift import Ledger
 from engine.drivers.ports.volume import Volumes
@@ -64,14 +66,7 @@ class LinuxMountInspector:
             return
         undo = partial(kernel.umount, difference.subject, kernel.MNT_DETACH)
         try:
-            await trio.to_thread.run_sync(undo)
+            await user_paths.run_apart(difference.subject, undo, user_paths.TIMEOUT_S)
         except OSError as error:
             words = f"umount {difference.subject}: {(error.strerror or '').lower()}"
             raise PortError("mend", words, errno=error.errno or 0) from error
-
-
-def mount_points() -> list[str]:
-    """Return the mount points of this process's mount namespace, in the order of mounting. A path with two mounts
-    appears twice."""
-    with open("/proc/self/mountinfo") as table:
-        return [line.split(" ")[4].encode().decode("unicode_escape") for line in table]

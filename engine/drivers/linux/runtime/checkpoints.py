@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import os
 import shutil
 import signal
@@ -20,6 +21,7 @@ import trio
 
 from engine.aggregates.values.checkpoint import Checkpoint
 from engine.aggregates.values.ids import ContainerID
+from engine.drivers.linux import user_paths
 from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_port_error
@@ -28,7 +30,6 @@ from engine.errors import PortError
 
 logger = logging.getLogger("ishmael.runtime")
 T = TypeVar("T")
-_THREADS = 4
 _ACCESS_S_MIN = 60
 
 
@@ -37,8 +38,6 @@ class LinuxCheckpoints:
 
     def __init__(self, runtime: LinuxRuntime, folders: ContainerFolders, timeout_s: int) -> None:
         self._runtime, self._folders, self._timeout_s = runtime, folders, timeout_s
-        self._limiter = trio.CapacityLimiter(_THREADS)
-        """A file system that hangs keeps its threads, so they are not those of the rest of the engine."""
 
     async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool:
         return await self._in_thread(partial(os.path.lexists, checkpoint.path(self._folders.path(container_id))))
@@ -50,9 +49,11 @@ class LinuxCheckpoints:
         copy, staged = CheckpointCopy(container_id, checkpoint), Checkpoint(name=f".{run}-{checkpoint.name}")
         source = Path(staged.path(self._folders.path(container_id)))
         try:
-            if not await self._in_thread(copy.prepare):
+            if not await self._in_thread(copy.prepare, checkpoint.directory):
                 await self._dump(container_id, run, staged, exits=exits)
-                await self._in_thread(partial(copy.write, source, trio.from_thread.check_cancelled))
+                await self._in_thread(
+                    partial(copy.write, source, trio.from_thread.check_cancelled), checkpoint.directory
+                )
         except PortError as error:
             if not await self.exists(container_id, staged):
                 raise
@@ -63,7 +64,7 @@ class LinuxCheckpoints:
 
     async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
         if checkpoint.directory:
-            await self._in_thread(CheckpointCopy(container_id, checkpoint).remove)
+            await self._in_thread(CheckpointCopy(container_id, checkpoint).remove, checkpoint.directory)
         elif await self.exists(container_id, checkpoint):
             await self._in_thread(partial(shutil.rmtree, checkpoint.path(self._folders.path(container_id))))
 
@@ -106,9 +107,12 @@ class LinuxCheckpoints:
                 killed.set()
                 _kill_tree(pid)
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread(self, work: Callable[[], T], directory: str = "") -> T:
+        """directory: the user's, if the work touches it. It may be on a share that does not answer."""
         with trio.move_on_after(max(self._timeout_s, _ACCESS_S_MIN)), as_port_error("checkpoint"):
-            return await trio.to_thread.run_sync(work, limiter=self._limiter, abandon_on_cancel=True)
+            if directory:
+                return await user_paths.run_apart(directory, work, math.inf)
+            return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
         raise PortError("checkpoint", "the folder of the checkpoint is too slow (--checkpoint-timeout)")
 
 

@@ -13,6 +13,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
@@ -70,6 +71,7 @@ class LinuxIdentities:
         self._launcher = launcher
         self._limiter = limiter
         self._cache: OrderedDict[tuple[object, ...], Identity] = OrderedDict()
+        self._own_limiters = WeakValueDictionary[int, trio.CapacityLimiter]()
 
     async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
         query = (user, tuple(groups))
@@ -89,7 +91,9 @@ class LinuxIdentities:
         is_cacheable = _has_rested(stamps)
         with _opened(os.open(f"/proc/{pid}", _DIRECTORY)) as process:
             root = {"root": "/", "process": OpenFile(process), "with_mounts": True, "writable": False}
-            identity = await self._look_up(_LOOK_UP_IN_RUNNING, query, root)
+            # Files on another mount may be on a share that does not answer. That must delay only this container.
+            limiter = self._own_limiters.setdefault(pid, trio.CapacityLimiter(2)) if stamps is None else None
+            identity = await self._look_up(_LOOK_UP_IN_RUNNING, query, root, limiter)
         if is_cacheable:
             self._remember(identity, query, pid, stamps)
         return identity
@@ -110,9 +114,11 @@ class LinuxIdentities:
         self._remember(identity, query, rootfs.lowers)
         return identity
 
-    async def _look_up(self, task: Task, query: _Query, root: dict[str, object]) -> Identity:
+    async def _look_up(
+        self, task: Task, query: _Query, root: dict[str, object], limiter: trio.CapacityLimiter | None = None
+    ) -> Identity:
         user, groups = query
-        async with self._limiter:
+        async with limiter or self._limiter:
             uid, gid, additional_gids, home = await self._launcher.run(task, {**root, "user": user, "groups": groups})
         return Identity(uid=uid, gid=gid, additional_gids=tuple(additional_gids), home=home)
 

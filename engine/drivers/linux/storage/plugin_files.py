@@ -22,12 +22,12 @@ import trio
 from engine.aggregates.values.descriptor import DOCKER_LAYER_GZIP, Descriptor
 from engine.aggregates.values.ids import Digest, short
 from engine.aggregates.values.plugins import CONFIG_BYTES_MAX
-from engine.drivers.linux.mounts import mount_points
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers, new_output_file
+from engine.drivers.linux.user_paths import mount_points
 from engine.drivers.plugins.sockets import pinned
 from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.errors import Fault, PortError

@@ -15,11 +15,11 @@ from functools import partial
 from typing import TypeVar
 
 import msgspec
-import trio
 from google.protobuf.message import Message
 
 from engine.aggregates.values.cluster import CsiNode
 from engine.aggregates.values.cluster_volume import CsiVolume, Topology, VolumeInfo
+from engine.drivers.linux import user_paths
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.volume.plugged import opened_on_host
@@ -134,7 +134,7 @@ class CsiStorage:
             _capability(volume),
         )
         if staging:
-            await _in_thread(partial(_make_directories, plugin, staging))
+            await _in_thread(_make_directories, plugin, staging)
             stage = pb.NodeStageVolume(
                 volume_id=info.volume_id,
                 publish_context=context,
@@ -155,9 +155,9 @@ class CsiStorage:
             secrets=volume.secrets,
             volume_context=info.volume_context,
         )
-        await _in_thread(partial(_make_directories, plugin, PUBLISHED))
+        await _in_thread(_make_directories, plugin, PUBLISHED)
         await _call(plugin, "Node/NodePublishVolume", publish, pb.Empty)
-        return await _in_thread(partial(_mounted, plugin, target))
+        return await _in_thread(_mounted, plugin, target)
 
     async def unmount(self, volume: CsiVolume) -> None:
         plugin, key = await self._plugins.find(volume.settings.driver, NODE), volume.info.volume_id
@@ -165,7 +165,7 @@ class CsiStorage:
         if staging := await _staging_path(plugin, volume):
             await _undo(plugin, "Node/NodeUnstageVolume", pb.VolumeAtPath(volume_id=key, path=staging))
             with contextlib.suppress(PortError):  # The plugin may have removed it.
-                await _in_thread(partial(_remove_directory, plugin, staging))
+                await _in_thread(_remove_directory, plugin, staging)
 
 
 async def _call(plugin: Plugin, method: str, request: Message, answer: type[M]) -> M:
@@ -207,10 +207,10 @@ def _capability(volume: CsiVolume) -> pb.VolumeCapability:
     )
 
 
-async def _in_thread(work: Callable[[], T]) -> T:
+async def _in_thread(work: Callable[[Plugin, str], T], plugin: Plugin, path: str) -> T:
     """The paths may be on a server that does not answer."""
     with as_port_error("mount volume"):
-        return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
+        return await user_paths.run_apart(f"{plugin.name}:{path}", partial(work, plugin, path), user_paths.TIMEOUT_S)
 
 
 def _make_directories(plugin: Plugin, path: str) -> None:

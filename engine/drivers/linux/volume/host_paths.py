@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
+from functools import partial
 
-import trio
-
+from engine.drivers.linux import user_paths
 from engine.errors import Fault, PortError
 
 
@@ -18,6 +19,9 @@ class LinuxHostPaths:
         self._owner = owner
 
     async def ensure(self, path: str, *, create: bool) -> None:
+        await user_paths.access(path, partial(self._ensure, path, create=create))
+
+    def _ensure(self, path: str, *, create: bool) -> None:
         if os.path.exists(path):
             return
         if not create:
@@ -54,7 +58,7 @@ class LinuxHostPaths:
     async def relabel(self, path: str, label: str) -> None:
         from engine.drivers.linux.selinux import relabel
 
-        await trio.to_thread.run_sync(relabel, path, label, abandon_on_cancel=True)
+        await user_paths.run_apart(path, partial(relabel, path, label), math.inf)  # a large tree takes hours
 
 
 def _not_made(path: str, number: int) -> PortError:

@@ -19,6 +19,7 @@ import trio
 
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
+from engine.drivers.linux import user_paths
 from engine.drivers.linux.sandbox.trees import Bind, Overlay, encode_id_map
 from engine.drivers.linux.storage import kernel, quota
 from engine.drivers.linux.storage.errors import as_port_error
@@ -39,6 +40,8 @@ from engine.drivers.ports.volume import Fill
 from engine.errors import Fault, PortError
 from engine.printable import without_password
 
+MOUNT_TIMEOUT_S = 200.0
+"""Longer than an NFS mount takes to fail by itself."""
 _ROOT_MODE = 0o701
 _DATA_MODE = 0o755
 _FILLING = "filling"
@@ -54,8 +57,6 @@ class LocalVolumes:
         self._id_map = id_map
         self._workers = workers
         self._root = f"{places.data_root}/volumes"
-        # An nfs mount can hang because of its server, and must not block the creation of other volumes.
-        self._limiter = trio.CapacityLimiter(16)
         self._locks: dict[VolumeName, trio.Lock] = {}
 
     async def create(
@@ -81,9 +82,7 @@ class LocalVolumes:
         request = mount_request(options)
         if request is not None:
             async with self._lock(name):
-                await trio.to_thread.run_sync(
-                    partial(mount_once, request, data), limiter=self._limiter, abandon_on_cancel=True
-                )
+                await user_paths.run_apart(data, partial(mount_once, request, data), MOUNT_TIMEOUT_S)
         return data
 
     async def unmount(
@@ -96,17 +95,20 @@ class LocalVolumes:
             if unless():
                 return
             with as_port_error("unmount volume"):
-                await trio.to_thread.run_sync(_unmount, data, limiter=self._limiter, abandon_on_cancel=True)
+                await user_paths.run_apart(data, partial(_unmount, data), MOUNT_TIMEOUT_S)
 
     async def usages(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
-        return await tree_sizes(self._workers, {name: self._data(name) for name in names})
+        """As in moby, what is mounted on a volume is not measured: it is not on this disk, and may not answer."""
+        root, mounted = os.path.realpath(self._root), set(user_paths.mount_points())
+        trees = {name: self._data(name) for name in names if f"{root}/{name}/_data" not in mounted}
+        return await tree_sizes(self._workers, trees)
 
     async def list(self) -> tuple[VolumeName, ...]:
         try:
             names = sorted(os.listdir(self._root))
         except FileNotFoundError:
             return ()
-        return tuple(VolumeName(name) for name in names if os.path.isdir(f"{self._root}/{name}/_data"))
+        return tuple(VolumeName(name) for name in names if _has_data(f"{self._root}/{name}"))
 
     def may_fill(
         self, name: VolumeName, options: Mapping[str, str], lowers: tuple[str, ...], path: str, *, subpath: str = ""
@@ -153,7 +155,8 @@ class LocalVolumes:
                         marked.append((mark, each))
                         continue
                     await self._undo(each.name, mark)
-                if not _is_empty(self._data(each.name), each.subpath):
+                data = self._data(each.name)
+                if not await user_paths.access(data, partial(_is_empty, data, each.subpath)):
                     continue
                 # Created with its content in one step, because an incomplete marker could name a larger directory
                 os.symlink(each.subpath or ".", mark)
@@ -198,10 +201,18 @@ class LocalVolumes:
 
 
 def is_mount_point(path: str) -> bool:
-    """Whether something is mounted exactly here, including binds of the same file system."""
-    wanted = os.path.realpath(path)
-    with open("/proc/self/mountinfo") as file:
-        return any(line.split(" ")[4].encode().decode("unicode_escape") == wanted for line in file)
+    """Whether something is mounted exactly here, including binds of the same file system. Does not touch it."""
+    parent, name = os.path.split(path)
+    return os.path.join(os.path.realpath(parent), name) in user_paths.mount_points()
+
+
+def _has_data(folder: str) -> bool:
+    """Whether a volume's folder has its data directory. Does not touch what may be mounted there."""
+    try:
+        with os.scandir(folder) as entries:
+            return any(entry.name == "_data" and entry.is_dir() for entry in entries)
+    except OSError:
+        return False
 
 
 def _may_have(lowers: Sequence[str], path: str) -> bool:
@@ -246,7 +257,7 @@ def _is_empty(data: str, subpath: str) -> bool:
 def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:
     """owner: of the data, the containers' root. size_bytes: the limit for the folder, 0 for none."""
     os.makedirs(os.path.dirname(folder), _ROOT_MODE, exist_ok=True)
-    if size_bytes and not os.path.exists(f"{folder}/_data"):
+    if size_bytes and not _has_data(folder):
         if not quota.supported(data_root):
             raise PortError("create volume", NO_QUOTAS, fault=Fault.INVALID)
         with contextlib.suppress(FileExistsError):

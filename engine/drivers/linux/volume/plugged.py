@@ -19,11 +19,12 @@ import trio
 from engine.aggregates.values.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume_drivers import PLUGIN
+from engine.drivers.linux import user_paths
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point, mount_once
+from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
 from engine.drivers.linux.volume.options import mount_request
 from engine.drivers.ports.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
 from engine.errors import Fault, PortError
@@ -70,7 +71,7 @@ class PluggedVolumes(LocalVolumes):
                     self._marker(name).unlink(missing_ok=True)
                 raise
             bind = partial(_bind_mountpoint, plugin, answer.mountpoint, data)
-            await trio.to_thread.run_sync(bind, limiter=self._limiter, abandon_on_cancel=True)
+            await user_paths.run_apart(data, bind, MOUNT_TIMEOUT_S)
             return data
 
     async def unmount(

@@ -1,0 +1,126 @@
+"""Calls on paths that users name. Any of them may lead to a network share that no longer answers.
+
+Such a call never returns, and its thread cannot be ended. It therefore runs neither on the event loop nor in a thread
+that others need: each mount has one thread of its own, and callers give up after a deadline. However many requests ask
+for a dead share, they cost one thread, and paths on other mounts are not delayed.
+
+A path is followed one mount at a time, because a symbolic link on a healthy file system may lead to a dead one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Hashable
+from typing import NamedTuple, TypeVar
+from weakref import WeakValueDictionary
+
+import trio
+
+from engine.errors import Fault, PortError
+
+T = TypeVar("T")
+
+TIMEOUT_S = 30.0
+"""Long enough for a disk to spin up, or for an automount."""
+_LINKS_MAX = 40
+_PATH_MAX = 4096
+_THREADS = trio.lowlevel.RunVar[WeakValueDictionary[Hashable, trio.CapacityLimiter]]("threads for paths")
+
+
+async def access(path: str, work: Callable[[], T]) -> T:
+    """Run a short blocking function that uses a path, in the thread of the mount that the path leads to.
+
+    Raises:
+        PortError: A file system on the way has not answered in time. The function may still run later.
+    """
+    with trio.move_on_after(TIMEOUT_S):
+        walk = _Walk(path)
+        while True:
+            if result := await _in_thread(walk.mount, lambda: (work(),) if walk.advance() else None):
+                return result[0]
+    raise _no_answer(path)
+
+
+async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
+    """Run a blocking function that may take long. Only calls with the same subject wait for each other.
+
+    Args:
+        subject: What the function works on, such as the target of a mount. It appears in the error.
+    Raises:
+        PortError: It has not returned in time, and may still be running.
+    """
+    with trio.move_on_after(timeout_s):
+        return await _in_thread(_Subject(subject), work)
+    raise _no_answer(subject)
+
+
+def mount_points() -> list[str]:
+    """Return the mount points of this process's mount namespace, in the order of mounting, without touching them.
+
+    A path with two mounts appears twice.
+    """
+    with open("/proc/self/mountinfo", "rb") as table:
+        return [_unescaped(line.split(b" ", 5)[4]) for line in table]
+
+
+class _Subject(NamedTuple):
+    """The key of a thread that is not that of a mount."""
+
+    name: str
+
+
+class _Walk:
+    """Resolves a path as the kernel does, and pauses wherever it enters another mount."""
+
+    def __init__(self, path: str) -> None:
+        self.mount = "/"
+        self._mounts: frozenset[str] = frozenset()
+        self._resolved = "/"
+        self._names = path.split("/")[::-1] if len(path) < _PATH_MAX else []
+        self._links = 0
+
+    def advance(self) -> bool:
+        """Walk on within `mount`. Return True at the end of the path or at an error, False if `mount` has changed."""
+        self._mounts = self._mounts or frozenset(mount_points())
+        while self._names and self._links <= _LINKS_MAX:
+            candidate = os.path.normpath(os.path.join(self._resolved, self._names.pop()))
+            try:
+                self._resolved = candidate if candidate in self._mounts else self._follow(candidate)
+            except (OSError, ValueError):
+                return True  # the caller's own call fails in the same way
+            mount = self._resolved
+            while mount != "/" and mount not in self._mounts:
+                mount = os.path.dirname(mount)
+            if mount != self.mount:
+                self.mount = mount
+                return False
+        return True
+
+    def _follow(self, candidate: str) -> str:
+        """Return where the walk stands after a name. The target of a link is added to the names that remain."""
+        try:
+            target = os.readlink(candidate)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            return candidate
+        self._links += 1
+        self._names += target.split("/")[::-1]
+        return "/" if target.startswith("/") else self._resolved
+
+
+async def _in_thread(key: Hashable, work: Callable[[], T]) -> T:
+    """Trio holds the limiter until the thread has ended, also after its caller has given up."""
+    _THREADS.set(threads := _THREADS.get(WeakValueDictionary()))
+    limiter = threads.setdefault(key, trio.CapacityLimiter(1))
+    return await trio.to_thread.run_sync(work, limiter=limiter, abandon_on_cancel=True)
+
+
+def _unescaped(field: bytes) -> str:
+    """The kernel writes spaces, tabs, newlines and backslashes in octal."""
+    return os.fsdecode(field.decode("unicode_escape").encode("latin-1") if b"\\" in field else field)
+
+
+def _no_answer(path: str) -> PortError:
+    return PortError("access", f"{path}: its file system does not answer", fault=Fault.SYSTEM, errno=errno.ETIMEDOUT)
