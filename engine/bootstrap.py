@@ -36,6 +36,7 @@ from engine.daemon import memory, process, roots, systemd
 from engine.daemon.engine import Engine
 from engine.daemon.host_reading import read_host_profile
 from engine.daemon.listeners import check_exposure, close_listeners, metrics_listeners, open_listeners
+from engine.daemon.stalls import StallReporter
 from engine.daemon.start_errors import explained
 from engine.drivers.linux import apparmor, requirements, user_namespaces
 from engine.drivers.linux.devices import LinuxHostDevices
@@ -147,6 +148,7 @@ async def _serve(
             await nursery.start(_serve_readers, engine.metrics_app(), metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
         run_forever(nursery, "network diagnostics", partial(_serve_diagnostics, engine))
+        trio.lowlevel.add_instrument(StallReporter())
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
         run_forever(nursery, "memory", memory.tidy)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from engine.daemon import stalls
 from tests.support.engine import Engine, running_engine
 
 
@@ -25,6 +26,7 @@ def engine(module_engine: Engine) -> Iterator[Engine]:
     clear(module_engine)
     complaints = module_engine.log.read_text()[told:]
     assert "Traceback" not in complaints, complaints[-6000:]
+    assert stalls.MESSAGE not in complaints, complaints[-6000:]
 
 
 def clear(engine: Engine) -> None:

@@ -25,6 +25,7 @@ from typing import Any, ClassVar
 import docker
 import pytest
 
+from engine.daemon import stalls
 from tests.support.images import busybox_image
 from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody
@@ -255,7 +256,7 @@ class Engine:
                 self.process.kill()
                 self.process.wait()
             self.end_supervisor()
-            self.failures = self.supervisor_failures()
+            self.failures = self.supervisor_failures() + self.stalls()
             self.containers = container_ids(self.data_root / "events.db")
             if not self._is_guest:
                 _run("ip", "netns", "delete", self.name, check=False)
@@ -271,6 +272,11 @@ class Engine:
         log = self.exec_root / "supervisor.log"
         text = log.read_text(errors="replace") if log.exists() else ""
         return [f"a supervisor failed: {text[-4000:]}"] if "Traceback" in text else []
+
+    def stalls(self) -> list[str]:
+        """Return what the engine logged about steps that blocked its event loop."""
+        lines = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
+        return [line for line in lines if stalls.MESSAGE in line]
 
     def container_leaks(self) -> list[str]:
         """Return what removed containers still use while the engine runs."""
