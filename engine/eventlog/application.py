@@ -256,6 +256,11 @@ class Application:
         recorded = tuple(map(_FIRST, call.shown))
         return Committed(recorded=recorded, position=recorded[-1].position if recorded else self.position)
 
+    async def flush(self) -> None:
+        """Return when every call that has been decided so far is in the projections, or has failed."""
+        if (group := self._writer.latest) is not None:
+            await group.done.wait()
+
     async def _refusal_stands(self, commands: Sequence[Command]) -> bool:
         """Wait until the events on which a refusal depends are durable. Return False if they were not appended."""
         basis = self._writer.latest_on([self._by_command[type(command)].stream(command.key) for command in commands])

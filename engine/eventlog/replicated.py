@@ -63,12 +63,24 @@ class Calls(Protocol):
         ...
 
 
+class Rules(Protocol):
+    """Rules between streams, which no decider can check, because each sees only its own stream."""
+
+    def concern(self, command: Command) -> bool:
+        """Return whether the command could break a rule."""
+        ...
+
+    def check(self, command: Command) -> None:
+        """Raises Rejected. The projections have the events of all earlier commands that concern the rules."""
+        ...
+
+
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """One manager's place in its cluster.
 
     id: the manager's Raft id, which no other manager of this cluster has ever used. found: create a new cluster if the
     directory has none. draw(n): returns a random number below n, for election timeouts. compaction: returns the
-    current settings.
+    current settings. rules: checked when this manager leads.
     """
 
     id: PeerID
@@ -78,6 +90,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     found: bool = False
     options: Options = Options()
     compaction: Callable[[], Compaction] = Compaction
+    rules: Rules | None = None
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True):
@@ -152,6 +165,7 @@ class ClusterLog:
         self._transport = LazyNotices(me.transport)
         self._calls: dict[trio.CancelScope, None] = {}
         self._stopped = False
+        self._rules_lock = trio.Lock()
         self._types = {f"{each.name}.{command.__name__}": command for each in deciders for command in each.commands}
         self._names = {command: name for name, command in self._types.items()}
         cluster_clock = ClusterClock(clock)
@@ -250,13 +264,24 @@ class ClusterLog:
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
         decided_in = self.node.term
         try:
-            committed = await self.application.execute(*commands, cause=cause, term=term)
+            committed = await self._decide(commands, cause, term)
         except Rejected:
             await self._confirm(decided_in)
             raise
         if not committed.recorded:
             await self._confirm(decided_in)
         return committed
+
+    async def _decide(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
+        """Calls that concern the rules between streams take turns, so that each is checked after the one before."""
+        rules = self._me.rules
+        if rules is None or not any(map(rules.concern, commands)):
+            return await self.application.execute(*commands, cause=cause, term=term)
+        async with self._rules_lock:
+            await self.application.flush()  # The last caller may have been cancelled before its commit.
+            for command in filter(rules.concern, commands):
+                rules.check(command)
+            return await self.application.execute(*commands, cause=cause, term=term)
 
     async def _confirm(self, term: int) -> None:
         """A result without events is a read. It is valid only if this manager still led at that time. Raises

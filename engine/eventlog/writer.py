@@ -117,6 +117,11 @@ class GroupWriter:
         """Return the last waiting group that writes to one of the streams: decisions on these streams depend on it."""
         return next((group for group in (self._queue, self._in_flight) if group.wrote(streams)), None)
 
+    @property
+    def latest(self) -> Group | None:
+        """The last group that waits, if any does."""
+        return self._queue or self._in_flight or None
+
     def refuse_queue(self, error: PortError) -> None:
         """Fail the calls that were not passed to the committer. Nothing of them was appended."""
         queue, self._queue = self._queue, Group()

@@ -18,7 +18,7 @@ from engine.aggregates.values.cluster import SECOND_NS, Availability
 from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.services.assignments import Assignments
 from engine.planning.services.model import succeeds
-from engine.planning.services.networks import create_swarm_network
+from engine.planning.services.networks import create_swarm_network, end_swarm_network
 from engine.planning.services.orchestrator import plan_service
 from tests.support.cluster_model import ModelSwarm, node_key, spec_of
 
@@ -185,6 +185,15 @@ def test_a_task_that_fails_right_after_its_start_is_rolled_back_at_once(model: M
     assert (model.live() == [old]) == bool(model.web.update.completed_at) == (order == "start-first")
     model.wait()
     assert model.web.update.state.value == "rollback_completed"
+
+
+def test_an_update_is_not_rolled_back_to_a_spec_whose_network_is_gone(model: ModelSwarm) -> None:
+    model.add_network("net", "10.1.0.0/24")
+    model.deploy(Networks=[{"Target": "net"}])
+    model.submit(spec_of(image="bad", UpdateConfig={"FailureAction": "rollback"}))
+    model.execute(*end_swarm_network(model.views.networks.find("net")))
+    model.wait()
+    assert model.web.update.message.endswith("cannot be rolled back: network net not found")
 
 
 def test_a_new_constraint_moves_only_the_tasks_that_break_it(model: ModelSwarm) -> None:

@@ -105,7 +105,7 @@ def _ports(views: ClusterViews, service: ServiceState) -> tuple[PortConfig, ...]
     asked = service.spec.endpoint.ports
     if asked == service.ports and all(port.published_port for port in asked):
         return asked
-    # The API has checked this too, but two requests may have passed its check at the same time.
+    # Requests are checked too, but a port that the leader chose may have been given away at the same time.
     check_ports(asked, ((other, other.ports) for other in views.services if other.id != service.id))
     others = [other for other in views.services if other.id != service.id and other.is_present]
     taken = {port.place for other in others for port in other.ports} | {port.place for port in asked}

@@ -83,8 +83,8 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
     for other in views.networks:
         if other.name == body.name:
             raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
-        if other.ingress and body.ingress:
-            raise refused("AlreadyExists", f"ingress network ({other.id}) is already present")
+    if body.ingress:
+        check_one_ingress(views)
     if body.ingress and body.driver != OVERLAY.name:
         raise refused("Unimplemented", "only overlay driver is currently supported for ingress network")
     require(not (body.ingress and body.attachable), "ingress network cannot be attachable")
@@ -92,6 +92,13 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
         return
     mtu = (body.options or {}).get(MTU_OPTION, "1500")
     require(regexp.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
+
+
+def check_one_ingress(views: ClusterViews) -> None:
+    """Raises Rejected if the cluster has an ingress network already."""
+    for network in views.networks:
+        if network.ingress:
+            raise refused("AlreadyExists", f"ingress network ({network.id}) is already present")
 
 
 def address_space(views: ClusterViews) -> ipam.AddressSpace:

@@ -1,7 +1,7 @@
 """The rules between a service and the other objects of its cluster: networks, ports, secrets and configs.
 
-They are checked on a manager's views. If a request passes at the same time as one that contradicts it, the service's
-tasks say what is missing. Messages are those of swarmkit manager/controlapi.
+The manager that gets a request checks them, and the leader again in the order of the log (reactors/cluster/rules.py).
+Messages are those of swarmkit manager/controlapi.
 """
 
 from __future__ import annotations

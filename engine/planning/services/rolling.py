@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from engine.aggregates.decider import Rejected
 from engine.aggregates.service import ReportUpdate, RollBackService, ServiceState, UpdateProgress, UpdateState
 from engine.aggregates.task import Phase, TaskOrigin, TaskState
 from engine.aggregates.values.cluster import SECOND_NS
 from engine.aggregates.values.service import DEFAULT_UPDATE, MONITOR_NS, UpdatePolicy
 from engine.planning.services.draft import Draft
+from engine.planning.services.references import resolved_spec
 
 PROBATION_NS = SECOND_NS
 """With `start-first` the old task stays until the new one has run this long, or for the policy's monitor period if that
@@ -73,11 +75,24 @@ def watch_update(draft: Draft) -> None:
     why = f"due to failure or early termination of task {failed[0].id}"
     if _rolls_back(service):
         _move(draft, replace(progress, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {why}"))
-    elif policy.failure_action == "rollback" and service.previous:
+    elif policy.failure_action != "rollback" or not service.previous:
+        _move(draft, replace(progress, state=UpdateState.PAUSED, message=f"update paused {why}"))
+    elif obstacle := _rollback_obstacle(draft):
+        message = f"update paused {why}, and cannot be rolled back: {obstacle}"
+        _move(draft, replace(progress, state=UpdateState.PAUSED, message=message))
+    else:
         failure = f"update rolled back {why}"
         draft.change(RollBackService(service_id=service.id, at=draft.now, version=service.version, failure=failure))
-    else:
-        _move(draft, replace(progress, state=UpdateState.PAUSED, message=f"update paused {why}"))
+
+
+def _rollback_obstacle(draft: Draft) -> str:
+    """Return why the previous spec can no longer be used, such as a secret that was removed since; "" if it can."""
+    service = draft.service
+    try:
+        resolved_spec(draft.views, service.revisions[service.previous].spec, service.id)
+    except Rejected as error:
+        return error.message
+    return ""
 
 
 def _is_new(draft: Draft, task: TaskState) -> bool:

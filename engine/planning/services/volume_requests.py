@@ -36,7 +36,7 @@ def create_cluster_volume(
     spec = replace(
         spec,
         access_mode=_access_mode(spec.access_mode),
-        secrets=_secrets(views, spec.secrets),
+        secrets=resolved_secrets(views, spec.secrets),
         availability=checked_availability(spec.availability),
     )
     return (
@@ -71,7 +71,8 @@ def _access_mode(mode: AccessMode) -> AccessMode:
     )
 
 
-def _secrets(views: ClusterViews, wanted: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
+def resolved_secrets(views: ClusterViews, wanted: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
+    """Return a volume's secrets with their ids. Raises Rejected."""
     known = {word: each for each in views.secrets for word in (each.name, each.id)}
     missing = [each.secret for each in wanted if each.secret not in known]
     require(not missing, f"secret{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}")

@@ -48,6 +48,7 @@ from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
 from engine.reactors.cluster.peer_requests import PeerRequests
+from engine.reactors.cluster.rules import SwarmRules
 from engine.reactors.cluster.sessions import Sessions
 from engine.reactors.cluster.settings import Settings
 from engine.reactors.services.manager_side import ManagerServices
@@ -101,6 +102,7 @@ class Manager:
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
         self._learned: dict[PeerID, str] = {}
         self.connections = PeerConnections(self)
+        self.rules = SwarmRules(self.views, self.can_vote_now)
         self.log = ClusterLog(
             directory,
             Member(
@@ -110,6 +112,7 @@ class Manager:
                 draw=context.entropy.below,
                 found=found,
                 compaction=self._compaction,
+                rules=self.rules,
             ),
             deciders=CLUSTER_DECIDERS,
             clock=context.clock,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from engine.aggregates.cluster import AddManager, CreateCluster, DropManager, UpdateCluster
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.node import AdmitNode, NodeState, UpdateNode
-from engine.aggregates.values.cluster import ID_BYTES, ClusterSpec, NodeSpec, Role, RootCertificate, new_id, refused
+from engine.aggregates.values.cluster import ID_BYTES, ClusterSpec, NodeSpec, Role, RootCertificate, new_id
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.eventlog.cluster_keys import KEY_BYTES, readable
@@ -21,8 +21,6 @@ from engine.planning.swarm import InitSwarm, Rotations, SigningRoot, address_poo
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
-
-QUORUM_LOST = "can't remove member from the raft: this would result in a loss of quorum"
 
 
 class Settings:
@@ -90,10 +88,7 @@ class Settings:
         commands: list[Command] = []
         if spec.role is Role.WORKER and node.spec.role is Role.MANAGER:
             commands.append(DropManager(cluster_id=manager.cluster_id, node_id=node.id))
-            others = [each for each in manager.views.nodes if each.peer and each.id != node.id]
-            reachable = sum(1 for each in others if manager.can_vote_now(each))
-            if others and reachable <= len(others) // 2:
-                raise refused("FailedPrecondition", QUORUM_LOST)
+            manager.rules.check_demotion(node.id)  # also here, because without a majority no leader would say it
         elif spec.role is Role.MANAGER and node.spec.role is Role.WORKER:
             commands.append(AddManager(cluster_id=manager.cluster_id, node_id=node.id))
         update = UpdateNode(node_id=node.id, at=manager.now_ns(), version=version, spec=spec)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -265,3 +266,47 @@ async def test_a_worker_does_not_delete_the_log_of_a_manager(swarm: Swarm) -> No
     await must(worker, "POST", "/swarm/leave")
     for name in ("events.db", "keys"):
         assert (worker.disk / "cluster" / name).read_bytes() == (backup / "cluster" / name).read_bytes()
+
+
+async def successes(*requests: tuple) -> int:
+    """Send requests at the same moment, and return how many were accepted."""
+    accepted = []
+
+    async def send(request: tuple) -> None:
+        with contextlib.suppress(Refused):
+            accepted.append(await must(*request))
+
+    async with trio.open_nursery() as nursery:
+        for request in requests:
+            nursery.start_soon(send, request)
+    return len(accepted)
+
+
+@given(3)
+async def test_of_two_conflicting_requests_to_different_managers_one_is_refused(swarm: Swarm) -> None:
+    leader, one, other = swarm.hosts
+    secret = await must(leader, "POST", "/secrets/create", {"Name": "key", "Data": "eA=="})
+    await must(leader, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
+    swarm.switch.delay_s, leader.disk_s = 0.01, 0.1
+
+    def service(host: Host, name: str, container: dict | None = None, **fields: object) -> tuple:
+        task = {"ContainerSpec": {"Image": IMAGE, **(container or {})}, **fields}
+        mode = {"Replicated": {"Replicas": 0}}
+        return host, "POST", "/services/create", {"Name": name, "Mode": mode, "TaskTemplate": task, **fields}
+
+    def network(host: Host, vni: str) -> tuple:
+        options = {"com.docker.network.driver.overlay.vxlanid_list": vni}
+        body = {
+            "Name": f"n{vni}",
+            "Driver": "overlay",
+            "Options": options,
+            "IPAM": {"Config": [{"Subnet": "10.7.0.0/24"}]},
+        }
+        return host, "POST", "/networks/create", body
+
+    secrets = {"Secrets": [{"SecretID": secret["ID"], "SecretName": "key", "File": {"Name": "key"}}]}
+    port = {"Ports": [{"TargetPort": 80, "PublishedPort": 80}]}
+    assert await successes(service(one, "a", secrets), (other, "DELETE", "/secrets/key")) == 1
+    assert await successes(service(one, "b", Networks=[{"Target": "net"}]), (other, "DELETE", "/networks/net")) == 1
+    assert await successes(service(one, "c", EndpointSpec=port), service(other, "d", EndpointSpec=port)) == 1
+    assert await successes(network(one, "7"), network(other, "8")) == 1
