@@ -25,14 +25,24 @@ ALREADY_JOINED = (
 NOT_JOINED = "This node is not part of a swarm"
 
 
+class AddressWishes(msgspec.Struct, frozen=True, kw_only=True):
+    """Addresses as users give them: an address or an interface, with or without a port."""
+
+    listen: str = ""
+    advertise: str = ""
+    data_path: str = ""
+
+
 class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
     """listen, advertise: `host:port`; other nodes connect to the second. local: this host's address. data_path: the
-    address for container traffic between nodes; "" means the advertised address."""
+    address for container traffic between nodes; "" means the advertised address. requested: what these were
+    derived from; None if an earlier version did not record it."""
 
     listen: str
     advertise: str
     local: str
     data_path: str = ""
+    requested: AddressWishes | None = None
 
 
 class MembershipCommand(Command, frozen=True, kw_only=True):
@@ -66,6 +76,12 @@ class ReportManagers(MembershipCommand, frozen=True, kw_only=True):
     """The current addresses of the managers."""
 
     managers: tuple[str, ...]
+
+
+class ReportAddresses(MembershipCommand, frozen=True, kw_only=True):
+    """This host has other addresses now."""
+
+    addresses: NodeAddresses
 
 
 class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
@@ -133,6 +149,11 @@ class MembershipManagersChanged(Event, frozen=True, kw_only=True):
     managers: tuple[str, ...] = ()
 
 
+class MembershipMoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.moved"
+    addresses: NodeAddresses
+
+
 class MembershipForked(Event, frozen=True, kw_only=True):
     """From now on this manager does not talk to managers of the old history. pending: `membership.log_forked` must
     follow; earlier versions did not record that."""
@@ -185,6 +206,7 @@ MembershipEvent = (
     MembershipJoined
     | MembershipRoleChanged
     | MembershipManagersChanged
+    | MembershipMoved
     | MembershipForked
     | MembershipLogForked
     | MembershipQuorumChanged
@@ -203,6 +225,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.NONE, MembershipJoined): (MembershipStatus.JOINED, "user"),
     (MembershipStatus.JOINED, MembershipRoleChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipManagersChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipMoved): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipForked): (MembershipStatus.JOINED, "user"),
     (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipQuorumChanged): (MembershipStatus.JOINED, "cluster reactor"),
@@ -249,6 +272,8 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
             )
         case MembershipForked():
             return replace(state, history=event.history, addresses=event.addresses, told=0, must_fork=event.pending)
+        case MembershipMoved():
+            return replace(state, addresses=event.addresses)
         case MembershipLogForked():
             return replace(state, must_fork=False, fork=event.point)
         case MembershipRoleChanged():
@@ -272,6 +297,7 @@ MembershipCommands = (
     ReportJoined
     | ReportRole
     | ReportManagers
+    | ReportAddresses
     | ForkCluster
     | ReportLogForked
     | ReportQuorum
@@ -294,6 +320,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             return (changed,) if state.peer != command.peer else ()
         case ReportManagers(managers=managers):
             return (MembershipManagersChanged(managers=managers),) if managers != state.managers else ()
+        case ReportAddresses(addresses=addresses):
+            return (MembershipMoved(addresses=addresses),) if addresses != state.addresses else ()
         case ForkCluster():
             return (
                 MembershipForked(at=command.at, history=command.history, addresses=command.addresses, pending=True),

@@ -22,7 +22,8 @@ LEFT = "the node has left the swarm"
 SILENT = "heartbeat failure"
 """Reasons why a node is down."""
 NO_ASSIGNMENTS = "it reaches no manager that can tell it its tasks"
-PROBLEMS = frozenset({NO_ASSIGNMENTS})
+STRANDED = "its host no longer has the address that it advertises"
+PROBLEMS = frozenset({NO_ASSIGNMENTS, STRANDED})
 """Further reasons, which a node reports itself: it sends heartbeats, but cannot work."""
 
 
@@ -71,6 +72,13 @@ class ReportManager(NodeCommand, frozen=True, kw_only=True):
     at: int
     peer: int
     address: str = ""
+
+
+class MoveNode(NodeCommand, frozen=True, kw_only=True):
+    """A node advertises another `host:port`, at which the managers reach it if it is one."""
+
+    at: int
+    address: str
 
 
 class ReportReplication(NodeCommand, frozen=True, kw_only=True):
@@ -128,6 +136,12 @@ class NodeManagerChanged(Event, frozen=True, kw_only=True):
     address: str = ""
 
 
+class NodeMoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "node.moved"
+    at: int
+    address: str
+
+
 class NodeReplicationChanged(Event, frozen=True, kw_only=True):
     """unreachable: why the leader's entries do not arrive at this manager; "" if they do again."""
 
@@ -153,6 +167,7 @@ NodeEvent = (
     | NodeReady
     | NodeWentDown
     | NodeManagerChanged
+    | NodeMoved
     | NodeReplicationChanged
     | NodeNumbered
     | NodeRemoved
@@ -185,6 +200,7 @@ LIVING = frozenset({NodeStatus.UNKNOWN, NodeStatus.READY, NodeStatus.DOWN})
 UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {
     NodeUpdated: LIVING,
     NodeManagerChanged: LIVING,
+    NodeMoved: LIVING,
     NodeReplicationChanged: LIVING,
     NodeNumbered: LIVING,
 }
@@ -245,6 +261,8 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
             former = state.former_peers if state.peer in (0, event.peer) else (*state.former_peers, state.peer)
             now = replace(now, unreachable=state.unreachable if event.peer == state.peer else "")
             return replace(now, peer=event.peer, former_peers=former, manager_address=event.address)
+        case NodeMoved():
+            return replace(now, manager_address=event.address)
         case NodeReplicationChanged():
             return replace(now, unreachable=event.unreachable)
         case NodeRemoved():
@@ -259,6 +277,7 @@ NodeCommands = (
     | ReportNodeReady
     | ReportNodeDown
     | ReportManager
+    | MoveNode
     | ReportReplication
     | NumberNode
     | RemoveNode
@@ -288,6 +307,10 @@ def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
             if (state.peer, state.manager_address) == (command.peer, command.address):
                 return ()
             return (NodeManagerChanged(at=command.at, peer=command.peer, address=command.address),)
+        case MoveNode():
+            return (
+                (NodeMoved(at=command.at, address=command.address),) if command.address != state.manager_address else ()
+            )
         case ReportReplication():
             if not state.peer or state.unreachable == command.unreachable:
                 return ()

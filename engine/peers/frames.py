@@ -170,6 +170,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The addresses that the node has on its disk."""
     problem: str = ""
     """Why the node cannot work: one of `engine.aggregates.node.PROBLEMS`, or ""."""
+    advertise: str = ""
+    """The `host:port` at which the node is reached as a manager."""
 
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.membership import AddressWishes as AddressWishes
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values import regexp
 from engine.aggregates.values.cluster import (
@@ -85,14 +86,6 @@ class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     managers: tuple[str, ...] = ()
     manager_ids: dict[str, str] = {}
-
-
-class AddressWishes(msgspec.Struct, frozen=True, kw_only=True):
-    """Addresses as users give them: an address or an interface, with or without a port."""
-
-    listen: str = ""
-    advertise: str = ""
-    data_path: str = ""
 
 
 class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
@@ -183,7 +176,13 @@ def node_addresses(
         advertise=join_address(advertise_ip, advertise_port),
         local=local,
         data_path=data_path,
+        requested=wishes,
     )
+
+
+def has_address(interfaces: Sequence[HostInterface], address: str) -> bool:
+    """Return whether a host has an IP address."""
+    return address in _all(interfaces) or ipaddress.ip_address(address).is_loopback
 
 
 def own_data_address(addresses: NodeAddresses) -> str:

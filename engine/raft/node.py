@@ -182,7 +182,7 @@ class Node:
         """Whether this member has lost acknowledged entries, and takes no part in elections until it has them again."""
         return self._raft.recovering
 
-    def expect(self, position: int, *, was_recovering: bool) -> None:
+    def assume_applied(self, position: int, *, was_recovering: bool) -> None:
         """Tell this member, before it receives a message, what is known of its log from elsewhere.
 
         Args:

@@ -54,6 +54,10 @@ def of_swarm(event: Event) -> str:
             return f"ready at {event.address}"
         case node.NodeWentDown():
             return f"down: {event.message}"
+        case node.NodeMoved():
+            return f"advertises {event.address} now"
+        case membership.MembershipMoved():
+            return f"advertises {event.addresses.advertise} to its swarm now"
         case node.NodeReplicationChanged():
             return f"unreachable as a manager: {event.unreachable}" if event.unreachable else "reachable as a manager"
         case node.NodeManagerChanged() | membership.MembershipRoleChanged():

@@ -284,3 +284,23 @@ def test_each_completion_of_a_job_runs_once_although_leaders_fail(hosts: Hosts, 
     assert sorted(map(int, record.read_text().split())) == list(range(12))
     assert list(map(container, running(paused, "web", 4))) == list(map(container, before))
     killed.wait_for(lambda: len({tuple(ask(hosts.switch, hosts.address(killed), 8080)) for _ in range(4)} - {()}) == 4)
+
+
+def test_overlay_and_mesh_follow_nodes_to_their_new_addresses(hosts: Hosts) -> None:
+    """The worker moves while its engine is down, and a manager while it runs."""
+    manager, moved, worker = hosts[0], hosts[2], hosts[3]
+    manager.cli("network", "create", "-d", "overlay", "four")
+    create(manager, "web", *on(worker), "-p", "8080:80", "--network", "four", "--hostname", "w")
+    create(manager, "client", *on(moved), "--network", "four")
+    running(manager, "web", 1)
+    running(manager, "client", 1)
+    worker.stop()
+    hosts.move(worker, 104)
+    worker.start()
+    hosts.move(moved, 103)
+    expected = list(map(hosts.address, hosts.engines))
+    manager.wait_for(lambda: [node["Status"]["Addr"] for node in nodes(manager)] == expected)
+    manager.wait_for(lambda: ask(hosts.switch, hosts.address(moved), 8080))
+    (client,) = running(manager, "client", 1)
+    moved.wait_for(lambda: answers(moved, container(client), "web", 1) == {"w"})
+    assert moved.wait_for(lambda: nodes(moved))[2]["ManagerStatus"]["Addr"] == f"{hosts.address(moved)}:2377"

@@ -129,6 +129,7 @@ class Machine:
         self._now_ns = now_ns
         self.frozen_can_die = random.random() < 0.5
         """As with cgroup version 2."""
+        self.address = "10.0.2.15"
         self._pids = 100
         self.generation = 0
         """The number of the current supervisor."""

@@ -23,6 +23,7 @@ class Hosts:
         self._on_switch("ip", "link", "add", "br0", "type", "bridge")
         self._on_switch("ip", "link", "set", "br0", "up")
         self.engines: list[Engine] = []
+        self._moved: dict[str, str] = {}
         for number in range(1, count + 1):
             engine = Engine(*flags)
             self.engines.append(engine)
@@ -36,7 +37,13 @@ class Hosts:
         return self.engines[number]
 
     def address(self, engine: Engine) -> str:
-        return f"{PREFIX}.{self.engines.index(engine) + 1}"
+        return self._moved.get(engine.name) or f"{PREFIX}.{self.engines.index(engine) + 1}"
+
+    def move(self, engine: Engine, number: int) -> None:
+        """Give a host another IPv4 address."""
+        engine.in_namespace("ip", "address", "delete", f"{self.address(engine)}/24", "dev", "eth0")
+        self._moved[engine.name] = f"{PREFIX}.{number}"
+        engine.in_namespace("ip", "address", "add", f"{self.address(engine)}/24", "dev", "eth0")
 
     def cut(self, engine: Engine) -> None:
         """Disconnect a host."""

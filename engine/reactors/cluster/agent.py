@@ -153,9 +153,17 @@ class Agent:
     def _state(self) -> Report:
         identity = self.identity
         request = identity.renewal_request() if identity.is_due else b""
-        self._reported = self._context.application.state(MEMBERSHIP, SELF).managers
+        own = self._context.application.state(MEMBERSHIP, SELF)
+        self._reported = own.managers
         description = replace(self._describe(), trust=identity.trust)
-        return Report(description, self._address, request, managers=self._reported, problem=self.condition.problem)
+        return Report(
+            description,
+            self._address,
+            request,
+            managers=self._reported,
+            problem=self.condition.problem,
+            advertise=own.addresses.advertise,
+        )
 
     async def _obey(self, frames: Frames) -> None:
         while True:

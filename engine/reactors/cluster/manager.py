@@ -21,7 +21,7 @@ from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Decider, Reason, Rejected
 from engine.aggregates.membership import SELF, MembershipState, ReportQuorum, ReportRecovery
-from engine.aggregates.node import STOPPED, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
+from engine.aggregates.node import STOPPED, STRANDED, MoveNode, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.bulkhead import run_forever
@@ -101,6 +101,8 @@ class Manager:
         self._members_ever = MembersEver()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
         self._learned: dict[PeerID, str] = {}
+        self._moves: dict[tuple[PeerID, str], str] = {}
+        """By manager and its address in the log, the address that it has named itself."""
         self.connections = PeerConnections(self)
         self.rules = SwarmRules(self.views, self.can_vote_now)
         self.log = ClusterLog(
@@ -135,7 +137,7 @@ class Manager:
             await network.start(self.connections.run)
             async with self.log.running(), trio.open_nursery() as serving:
                 own = self._context.application.state(MEMBERSHIP, SELF)
-                self.log.node.expect(own.told, was_recovering=own.recovering)
+                self.log.node.assume_applied(own.told, was_recovering=own.recovering)
                 serving.start_soon(server.run, listener)
                 news = ClusterNews(self._context, self.log, self._news_begin)
                 async with trio.open_nursery() as nursery:
@@ -290,7 +292,7 @@ class Manager:
         if self.log.leader is None:
             return OLD_HISTORY if self.agent.ousted else NO_LEADER
         forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked
-        return OLD_HISTORY if forked else self.agent.condition.problem
+        return OLD_HISTORY if forked else self._problem
 
     @property
     def knows_of_fork(self) -> bool:
@@ -351,7 +353,7 @@ class Manager:
         if node is not None:
             # The old part of a log that is catching up may have an address from before `--force-new-cluster`.
             address = node.manager_address if self.is_prepared else self._learned.get(peer, node.manager_address)
-            return await self.identity.dial(address, node.id)
+            return await self.identity.dial(self._moves.get((peer, node.manager_address), address), node.id)
         if peer not in self._learned:
             raise PeerGone(f"manager {peer} is not known")
         return await self.identity.dial(self._learned[peer])
@@ -359,6 +361,13 @@ class Manager:
     def learn_addresses(self, addresses: dict[PeerID, str]) -> None:
         """Store the addresses that another manager has named: a new manager has no log yet that contains them."""
         self._learned = dict([*self._learned.items(), *addresses.items()][-MANAGERS_MAX:])
+
+    def learn_move(self, peer: PeerID, address: str) -> None:
+        """Use the address that a manager names for itself until the log has it, which may need that manager's vote."""
+        self._moves = {key: moved for key, moved in self._moves.items() if key[0] != peer}
+        for node in self.views.nodes:
+            if node.peer == peer and node.manager_address != address:
+                self._moves[peer, node.manager_address] = address
 
     def hello(self, peer: PeerID) -> RaftHello:
         managers = tuple((PeerID(node.peer), node.manager_address) for node in self.views.nodes if node.peer)
@@ -422,10 +431,28 @@ class Manager:
                 await identity.take(identity.keys.roots, certificate)
             except PortError as error:
                 logger.warning("this node's certificate is not renewed yet: %s", error.message)
-        ready = self.readiness()
-        if (own.status, own.description) != (NodeStatus.READY, ready.description):
-            await self.log.execute(ready, cause=_cause("node"), term=term)
+        if reports := self._own_reports(own):
+            await self.log.execute(*reports, cause=_cause("node"), term=term)
         await self._end_root_rotation(term)
+
+    def _own_reports(self, own: NodeState) -> list[Command]:
+        """Return what the log lacks about the leader's own node."""
+        reports: list[Command] = []
+        if own.manager_address != self.addresses.advertise:
+            reports.append(MoveNode(node_id=own.id, at=self.now_ns(), address=self.addresses.advertise))
+        ready = self.readiness()
+        if self._problem and self._problem != own.message:
+            reports.append(ReportNodeDown(node_id=own.id, at=ready.at, message=self._problem))
+        is_known = (own.status, own.description, own.address) == (NodeStatus.READY, ready.description, ready.address)
+        if not (self._problem or is_known):
+            reports.append(ready)
+        return reports
+
+    @property
+    def _problem(self) -> str:
+        """Why this node cannot work. In a swarm of one node, nobody uses its address."""
+        problem = self.agent.condition.problem
+        return "" if problem == STRANDED and len(self.views.nodes) == 1 else problem
 
     async def _end_root_rotation(self, term: int) -> None:
         """When each node has a certificate of the next root, remove the old one."""

@@ -120,6 +120,8 @@ class PeerRequests:
         manager = self._manager
         named = (*hello.managers, (hello.sender, hello.address))
         manager.learn_addresses({peer: address for peer, address in named if is_address(address)})
+        if is_address(hello.address):
+            manager.learn_move(hello.sender, hello.address)
         earlier = self._incoming.get(hello.sender)
         if earlier is not None:
             earlier.cancel()

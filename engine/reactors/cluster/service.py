@@ -27,6 +27,7 @@ from engine.aggregates.membership import (
     LeaveCluster,
     MembershipState,
     NodeAddresses,
+    ReportAddresses,
     ReportJoined,
     ReportLogForked,
     ReportManagers,
@@ -56,12 +57,14 @@ from engine.reactors.base import ReactorContext
 from engine.reactors.cluster import restoring
 from engine.reactors.cluster.folder import ClusterFolder
 from engine.reactors.cluster.ids import new_cluster_id, new_history, new_node_id, new_peer
+from engine.reactors.cluster.moving import current_addresses, is_stranded
 from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.tasks import log_failure
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.peers.certificates import Root
     from engine.peers.frames import Orders
+    from engine.reactors.cluster.agent import Agent
     from engine.reactors.cluster.description import SelfDescription
     from engine.reactors.cluster.identity import NodeIdentity
     from engine.reactors.cluster.manager import Manager
@@ -88,6 +91,7 @@ JOIN_LATE = (
 NO_ROOT_KEY = "a new swarm needs the key of its root: afterwards, use `docker swarm ca --rotate --external-ca`"
 STOP_S = 5.0
 RESTART_S = 5.0
+ADDRESS_CHECK_S = 5.0
 FAILED = "an unexpected error, see the engine's log; it is tried again"
 FOREIGN_LOG = (
     "{} has the log of a swarm of which this node is no manager. To restore that swarm, run `docker swarm init"
@@ -439,6 +443,33 @@ class SwarmService:
                 await trio.sleep(RESTART_S)  # its next session brings the same orders
             await self._resume(identity.unlock_key)
 
+    async def _watch_addresses(self, part: Manager | Worker) -> None:
+        """Return when the host has other addresses, with which the node's role then starts again."""
+        agent = part.agent
+        while True:
+            own, interfaces = self._membership, await self._networks.interfaces()
+            if own.joined:  # A new cluster is recorded after its manager has started.
+                addresses = await current_addresses(own, interfaces, agent.identity.dial)
+                if addresses != own.addresses:
+                    self._nursery.start_soon(self._move, agent, addresses, name="change of address")
+                    return
+                if agent.condition.is_stranded != is_stranded(addresses, interfaces):
+                    agent.condition.is_stranded = not agent.condition.is_stranded
+                    part.describe_again()
+            await trio.sleep(ADDRESS_CHECK_S)
+
+    async def _move(self, agent: Agent, addresses: NodeAddresses) -> None:
+        async with self._turn:
+            if self._part is not None and self._part.agent is agent:
+                await self._stop()
+                await self._record_addresses(addresses)
+                await self._resume(agent.identity.unlock_key)
+
+    async def _record_addresses(self, addresses: NodeAddresses) -> None:
+        if addresses != self._membership.addresses:
+            logger.warning("this host's addresses have changed; it advertises %s now", addresses.advertise)
+            await self._report(ReportAddresses(addresses=addresses))
+
     async def _report(self, command: Command) -> None:
         await self._context.report_with_retry("cluster", "orders", command)
 
@@ -509,6 +540,9 @@ class SwarmService:
                 await identity.hold(b"")
                 identity.check_expiry()
                 await trio.to_thread.run_sync(self._folder.remove_log)
+            await self._record_addresses(
+                await current_addresses(self._membership, await self._networks.interfaces(), None)
+            )
             if self._membership.must_fork:
                 await self._report(ReportLogForked(point=await self._folder.fork_log(self._membership.peer)))
             with ungrouped():
@@ -569,6 +603,7 @@ class SwarmService:
                 async with part.running(), trio.open_nursery() as nursery:
                     run_forever(nursery, "tasks", tasks.run)
                     run_forever(nursery, "description", partial(description.run, part.describe_again))
+                    run_forever(nursery, "addresses", partial(self._watch_addresses, part))
                     started, self.guests, self.router = True, tasks.guests, tasks.router
                     task_status.started()
                     await self._stopping.wait()

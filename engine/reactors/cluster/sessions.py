@@ -20,6 +20,7 @@ from engine.aggregates.node import (
     PROBLEMS,
     SILENT,
     STOPPED,
+    MoveNode,
     NodeState,
     NodeStatus,
     ReportNodeDown,
@@ -31,6 +32,7 @@ from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, Pee
 from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.node_claims import NAME_LENGTH_MAX, presentable, without_foreign_identities
+from engine.planning.swarm import is_address
 from engine.printable import printable
 
 if TYPE_CHECKING:
@@ -155,6 +157,9 @@ class Sessions:
         node = self._manager.views.nodes.get(node_id)
         if node is None:
             return False
+        has_moved = report.advertise != node.manager_address and is_address(report.advertise)
+        if has_moved and self._allowance.spend(node_id):
+            await self._execute(MoveNode(node_id=node_id, at=at, address=report.advertise))
         if report.problem not in PROBLEMS:
             await self._record_ready(node, report, remote)
         elif node.message != report.problem and self._allowance.spend(node_id):
@@ -186,7 +191,7 @@ class Sessions:
         if gone.errno in SILENCE and node_id not in self._newest and self._manager.log.node.may_decide:
             await self._execute(ReportNodeDown(node_id=node_id, at=self._manager.now_ns(), message=SILENT))
 
-    async def _execute(self, command: ReportNodeReady | ReportNodeDown) -> None:
+    async def _execute(self, command: ReportNodeReady | ReportNodeDown | MoveNode) -> None:
         """If a report cannot be recorded now, the next heartbeat repeats it."""
         with contextlib.suppress(Rejected, PortError):
             await self._manager.duties.execute(command, correlation="session")

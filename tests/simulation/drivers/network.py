@@ -72,7 +72,7 @@ class SimulatedNetworks:
             HostInterface(name=f"br-{name}", kind="bridge", engine_made=True, addresses=spec.gateways)
             for name, spec in self._machine.bridges.items()
         ]
-        return (HostInterface(name="eth0", addresses=("10.0.2.15",)), *bridges)
+        return (HostInterface(name="eth0", addresses=(self._machine.address,)), *bridges)
 
 
 class SimulatedNetworkInspector:

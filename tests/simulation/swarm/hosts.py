@@ -50,6 +50,7 @@ class Host(Lives):
         (root / self.name).mkdir()
         random = Random(switch.random.random())
         self.machine = Machine(random, nursery, self.clock.now_ns)
+        self.machine.address = self.address
         super().__init__(root / self.name, random, self.machine, Faults(random))
         self._switch = switch
         self.peers = SimulatedPeers(switch, self.address, self.clock)
@@ -111,6 +112,12 @@ class Host(Lives):
         self.down_s = math.inf
         self.cut_power()
         await trio.sleep(0.1)
+
+    async def reboot_at(self, address: str) -> None:
+        """Cut the power, and start again with another address."""
+        await self.stay_off()
+        self.address = self.machine.address = address
+        self.heal()
 
     def snapshot(self, folder: str = "") -> Callable[[], None]:
         """Copy the data root, or a folder of it. Return a function that puts the copy back while the host is off."""

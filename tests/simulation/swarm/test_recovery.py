@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import NO_ASSIGNMENTS
+from engine.aggregates.node import NO_ASSIGNMENTS, STRANDED
 from engine.errors import PortError
 from engine.planning.swarm import AddressWishes
 from engine.reactors.services.manager_side import RemoteManagers
@@ -20,7 +20,7 @@ from replay.cli import main as replay
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host
-from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
+from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must, play
 from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
 
 FOREVER = Behaviour(after_s=None)
@@ -310,3 +310,37 @@ async def test_of_two_conflicting_requests_to_different_managers_one_is_refused(
     assert await successes(service(one, "b", Networks=[{"Target": "net"}]), (other, "DELETE", "/networks/net")) == 1
     assert await successes(service(one, "c", EndpointSpec=port), service(other, "d", EndpointSpec=port)) == 1
     assert await successes(network(one, "7"), network(other, "8")) == 1
+
+
+def test_nodes_that_reboot_with_other_addresses_are_followed(tmp_path: Path) -> None:
+    async def story(swarm: Swarm) -> None:
+        first, second, worker = swarm.hosts
+        await must(first, "POST", "/swarm/init", {"ListenAddr": "0.0.0.0:2377"})
+        tokens = (await must(first, "GET", "/swarm"))["JoinTokens"]
+        for host, role in ((second, "Manager"), (worker, "Worker")):
+            body = {"ListenAddr": "0.0.0.0:2377", "RemoteAddrs": [first.address], "JoinToken": tokens[role]}
+            await must(host, "POST", "/swarm/join", body)
+        await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
+        await deploy(first, "each", GLOBAL, Networks=[{"Target": "net"}])
+        for number, host in enumerate((worker, second, first), 101):  # Each manager is needed for a majority.
+            await swarm.come_to_rest()
+            await host.reboot_at(f"10.9.0.{number}")
+            await trio.sleep(20)
+        await swarm.come_to_rest()
+        nodes = await must(second, "GET", "/nodes")
+        assert [node["Status"]["Addr"] for node in nodes] == [host.address for host in swarm.hosts]
+        assert worker.status.managers == (f"{second.address}:2377", f"{first.address}:2377")
+        assert {peer.address for peer in first.machine.swarm.overlays.path.peers} == {second.address, worker.address}
+
+    play(tmp_path, 3, story)
+
+
+@given(1, 1)
+async def test_a_node_whose_fixed_address_is_gone_is_down_until_it_is_back(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    address = worker.address
+    await worker.reboot_at("10.9.0.101")
+    await trio.sleep(10)
+    assert ((await listed(manager))["host2"], worker.status.error) == ("down", STRANDED)
+    await worker.reboot_at(address)
+    await swarm.come_to_rest()
