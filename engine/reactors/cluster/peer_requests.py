@@ -135,9 +135,8 @@ class PeerRequests:
                     for message in messages:
                         if (message.sender, message.to) == (hello.sender, manager.log.id):
                             manager.log.node.receive(message)
-            except PeerGone as gone:
+            except PeerGone:
                 manager.log.node.hung_up(hello.sender)
-                await manager.sessions.lost(self._check_member(connection.identity).node_id, gone)
                 raise
             finally:
                 if self._incoming.get(hello.sender) is scope:

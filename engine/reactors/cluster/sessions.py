@@ -7,7 +7,6 @@ know: how connections are opened, and which nodes become managers (leader.py).
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 from typing import TYPE_CHECKING
 
@@ -27,8 +26,8 @@ from engine.aggregates.node import (
     ReportNodeReady,
 )
 from engine.aggregates.values.cluster import NodeDescription, NodeID
-from engine.errors import PortError
-from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, PeerGone, Refused, Report
+from engine.errors import PortError, ungrouped
+from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, Refused, Report
 from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.node_claims import NAME_LENGTH_MAX, presentable, without_foreign_identities
@@ -40,7 +39,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("ishmael.swarm")
 MISSED_MAX = 3
-"""After this many periods without a heartbeat, a node is down."""
+"""After this many periods without a heartbeat, a node is down, as in swarmkit. A broken connection proves nothing: the
+live migration of a virtual machine breaks it too."""
 GATHER_S_PER_NODE = 0.0002
 """The orders of all nodes are computed after each change of one, so a large cluster does that less often."""
 BATCHES = 5
@@ -50,15 +50,12 @@ BURST, REFILL_S = 30, 10.0
 """A node may cause this many events and certificates at once, and then one in this time: all managers keep them."""
 WATCH_S = 1.0
 PERIOD_S_MIN = 0.1
-SILENCE = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH})
-"""How a connection ends whose keep-alive probes were not answered. A host whose engine has ended resets it instead."""
 
 
 class Sessions:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
         self._open: dict[_Session, None] = {}
-        self._newest: dict[NodeID, _Session] = {}
         self._ids: tuple[int, dict[str, str]] = 0, {}
         self._heard: dict[NodeID, float] = {}
         self._known: dict[NodeID, tuple[str, ...]] = {}
@@ -87,9 +84,9 @@ class Sessions:
             await frames.send(Refused(REMOVED.format(node_id)))
             return
         frames.bytes_max = REPORT_BYTES_MAX
-        try:
+        with ungrouped():
             async with trio.open_nursery() as nursery:
-                session = self._newest[node_id] = _Session(self, node_id, connection, nursery)
+                session = _Session(self, node_id, connection, nursery)
                 self._open[session] = None
                 try:
                     session.update()
@@ -97,13 +94,7 @@ class Sessions:
                         pass
                 finally:
                     del self._open[session]
-                    if self._newest.get(node_id) is session:
-                        del self._newest[node_id]
                 session.end()
-        except* PeerGone as ends:
-            for gone in ends.exceptions:
-                if isinstance(gone, PeerGone):
-                    await self.lost(node_id, gone)
 
     async def certificate_for(self, node_id: NodeID, request: bytes) -> bytes:
         """Return b"" if none can be signed now. The node stays ready, and asks again."""
@@ -184,12 +175,6 @@ class Sessions:
             self._impostors.add(node.id)
             logger.warning("node %s reports the WireGuard key or the CSI id of another node, which keeps it", node.id)
         return description
-
-    async def lost(self, node_id: NodeID, gone: PeerGone) -> None:
-        """A connection from a node has ended. The leader reports the node down at once if its host is silent, unless it
-        has a session. A former leader never had one: its connection for Raft tells its successor."""
-        if gone.errno in SILENCE and node_id not in self._newest and self._manager.log.node.may_decide:
-            await self._execute(ReportNodeDown(node_id=node_id, at=self._manager.now_ns(), message=SILENT))
 
     async def _execute(self, command: ReportNodeReady | ReportNodeDown | MoveNode) -> None:
         """If a report cannot be recorded now, the next heartbeat repeats it."""

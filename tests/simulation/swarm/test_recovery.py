@@ -344,3 +344,25 @@ async def test_a_node_whose_fixed_address_is_gone_is_down_until_it_is_back(swarm
     assert ((await listed(manager))["host2"], worker.status.error) == ("down", STRANDED)
     await worker.reboot_at(address)
     await swarm.come_to_rest()
+
+
+@given(3, 1)
+async def test_a_pause_of_the_network_costs_no_task_before_three_heartbeats_are_missed(swarm: Swarm) -> None:
+    await deploy(swarm.leader, "web", {"Replicated": {"Replicas": 4}})
+
+    async def pause(host: Host, period_s: int, pause_s: float) -> int:
+        """Return how many tasks have been made afterwards."""
+        cluster = await must(swarm.leader, "GET", "/swarm")
+        spec = cluster["Spec"] | {"Dispatcher": {"HeartbeatPeriod": period_s * 10**9}}
+        await must(swarm.leader, "POST", f"/swarm/update?version={cluster['Version']['Index']}", spec)
+        await trio.sleep(period_s - 0.5)
+        swarm.isolate(host)
+        await trio.sleep(pause_s)
+        swarm.heal()
+        await trio.sleep(20)
+        return swarm.leader.manager.views.services.find("web").tasks_made
+
+    worker = swarm.hosts[3]
+    assert [await pause(host, 5, 6) for host in (worker, swarm.leader)] == [4, 4]
+    assert await pause(worker, 20, 35) == 4
+    assert await pause(worker, 5, 20) == 5

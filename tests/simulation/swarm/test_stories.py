@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -331,16 +330,6 @@ async def test_the_first_command_reaches_a_leader_that_had_lost_its_power(swarm:
         await follower.manager.log.node.hand_over()
         await swarm.come_to_rest()
     await create(follower, "after")
-
-
-@given(3, 1)
-async def test_a_leader_whose_host_is_silent_is_down_before_its_heartbeats_are_missed(swarm: Swarm) -> None:
-    """SWM-20."""
-    first, second, *_ = swarm.hosts
-    lost, first.down_s = first.status.node_id, math.inf
-    first.cut_power()
-    await trio.sleep(4.5)
-    assert [node["ID"] for node in await must(second, "GET", "/nodes") if node["Status"]["State"] == "down"] == [lost]
 
 
 @given(1, workers=1, others=1)
