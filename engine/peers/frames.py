@@ -10,6 +10,7 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 | `RaftHello` | a manager | lists of Raft's messages, one way |
 | `CallsHello` | a manager | `Call` one way, `Answer` the other, in any order |
 | `SessionHello` | each node, to the leader | `Report` one way, `Orders` or `Heard` back; `Refused` names the leader |
+| `RelayHello` | a follower, to the leader | the frames of another node's session |
 | `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
 | `LogsWanted` | a manager | nothing |
 | `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way, receipts the other |
@@ -121,9 +122,25 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class SessionHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The sender is identified by its certificate. history: of its log, if it is a manager."""
+    """The sender is identified by its certificate. history: of its log, if it is a manager. unreachable: the
+    addresses at which its last attempts have failed. A follower relays the session if the leader's is among them."""
 
     history: str | None = None
+    unreachable: tuple[str, ...] = ()
+
+
+class RelayHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A follower passes on the session of a node that it has authenticated. remote: that node's IP address."""
+
+    history: str
+    node_id: NodeID
+    remote: str
+
+
+class Relayed(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The first frame of a session that a follower passes on to the leader at this address."""
+
+    leader: str
 
 
 class TasksHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -201,7 +218,9 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):
     code: str = "Unavailable"
 
 
-FirstFrame = AskRoot | AskToJoin | RaftHello | CallsHello | SessionHello | TasksHello | LogsWanted | LogsHello
+FirstFrame = (
+    AskRoot | AskToJoin | RaftHello | CallsHello | SessionHello | RelayHello | TasksHello | LogsWanted | LogsHello
+)
 FIRST_FRAME: msgspec.msgpack.Decoder[FirstFrame] = msgspec.msgpack.Decoder(FirstFrame)
 ROOT_REPLY: msgspec.msgpack.Decoder[RootIs | Refused] = msgspec.msgpack.Decoder(RootIs | Refused)
 REFUSAL: msgspec.msgpack.Decoder[Refused] = msgspec.msgpack.Decoder(Refused)
@@ -209,7 +228,9 @@ JOIN_REPLY: msgspec.msgpack.Decoder[Joined | Refused] = msgspec.msgpack.Decoder(
 CALL: msgspec.msgpack.Decoder[Call] = msgspec.msgpack.Decoder(Call)
 CALL_REPLY: msgspec.msgpack.Decoder[Answer | Refused] = msgspec.msgpack.Decoder(Answer | Refused)
 REPORT: msgspec.msgpack.Decoder[Report] = msgspec.msgpack.Decoder(Report)
-ORDERS: msgspec.msgpack.Decoder[Orders | Heard | Refused] = msgspec.msgpack.Decoder(Orders | Heard | Refused)
+ORDERS: msgspec.msgpack.Decoder[Orders | Heard | Relayed | Refused] = msgspec.msgpack.Decoder(
+    Orders | Heard | Relayed | Refused
+)
 RAFT_MESSAGES: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 
 T = TypeVar("T")

@@ -6,6 +6,7 @@ Owns finding the leader, heartbeats, and requesting a new certificate in time. D
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,6 +28,7 @@ from engine.peers.frames import (
     Orders,
     PeerGone,
     Refused,
+    Relayed,
     Report,
     SessionHello,
 )
@@ -37,6 +39,8 @@ from engine.reactors.cluster.identity import NodeIdentity
 AGAIN_MS = 1000
 """A node connects to a new leader after a random time below this."""
 BYE_S = 0.5
+DIRECT_S = 30.0
+"""How often a node whose session is relayed tries to reach the leader itself."""
 REPLY_S = 2.0
 """A leader that takes longer to answer a report is given up, in time for the next one not to report this node down."""
 
@@ -129,16 +133,25 @@ class Agent:
         connection = await self.identity.dial(address)
         self._left = trio.Event()
         try:
-            await connection.frames.send(SessionHello(own.history if own.peer else None))
+            await connection.frames.send(SessionHello(own.history if own.peer else None, tuple(self._warned)))
             with ungrouped():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._report, connection.frames)
-                    await self._obey(connection.frames)
+                    await self._obey(connection.frames, nursery)
                     nursery.cancel_scope.cancel()
         finally:
             self.unreachable, self.condition.session_began_at = "", math.inf
             self._left.set()
             await connection.frames.aclose()
+
+    async def _return_to(self, leader: str, session: trio.CancelScope) -> None:
+        """End a relayed session when the leader can be reached again."""
+        while not session.cancel_called:
+            await trio.sleep(DIRECT_S)
+            with contextlib.suppress(PortError):
+                await (await self.identity.dial(leader)).frames.aclose()
+                self._leader = leader
+                session.cancel()
 
     async def _report(self, frames: Frames) -> None:
         """Report now, after a change of the certificate or the period, and once in each period."""
@@ -165,7 +178,7 @@ class Agent:
             advertise=own.addresses.advertise,
         )
 
-    async def _obey(self, frames: Frames) -> None:
+    async def _obey(self, frames: Frames, nursery: trio.Nursery) -> None:
         while True:
             with trio.move_on_after(self._period_s + REPLY_S) as silence:
                 orders = await frames.receive(ORDERS)
@@ -174,6 +187,9 @@ class Agent:
             if isinstance(orders, Heard):
                 self.forked = orders.forked
                 self._pause.deadline = trio.current_time() + min(orders.next_s, self._period_s)
+                continue
+            if isinstance(orders, Relayed):
+                nursery.start_soon(self._return_to, orders.leader, nursery.cancel_scope)
                 continue
             if isinstance(orders, Refused):
                 if not orders.leader:

@@ -38,6 +38,7 @@ from engine.peers.frames import (
     PeerGone,
     RaftHello,
     Refused,
+    RelayHello,
     RootIs,
     SessionHello,
     TasksHello,
@@ -46,6 +47,7 @@ from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.swarm import JOIN_S, is_address
 from engine.raft.messages import PeerID
+from engine.reactors.cluster.session_relay import SessionRelay
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -73,6 +75,7 @@ class PeerRequests:
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
         self._incoming: dict[PeerID, trio.CancelScope] = {}
+        self._relay = SessionRelay(manager.dial)
         self._joins_by_host = RateLimit(HOST_JOINS, HOST_JOIN_S)
         self._joins_by_token = RateLimit(TOKEN_JOINS, TOKEN_JOIN_S)
 
@@ -109,10 +112,21 @@ class PeerRequests:
                 self._check_manager(connection.identity, first.history)
                 self._manager.services.dispatcher.ask_for_logs(first)
             case SessionHello():
-                identity = self._check_member(connection.identity)
-                if first.history is not None:
-                    self._check_history(first.history)
-                await self._manager.sessions.serve(connection, identity.node_id)
+                await self._serve_session(first, connection)
+            case RelayHello():
+                self._check_manager(connection.identity, first.history)
+                await self._manager.sessions.serve(connection._replace(remote=first.remote), first.node_id)
+
+    async def _serve_session(self, hello: SessionHello, connection: SecureStream) -> None:
+        manager, node_id = self._manager, self._check_member(connection.identity).node_id
+        if hello.history is not None:
+            self._check_history(hello.history)
+        leader, address = manager.log.leader, manager.leader_address
+        if leader is not None and leader != manager.log.id and address in hello.unreachable:
+            relayed = RelayHello(manager.history, node_id, connection.remote)
+            if await self._relay.serve(connection.frames, relayed, leader, address):
+                return
+        await manager.sessions.serve(connection, node_id)
 
     async def _receive(self, hello: RaftHello, connection: SecureStream) -> None:
         """Receive Raft's messages until the connection ends, or until the same manager opens another one, because it

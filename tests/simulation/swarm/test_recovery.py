@@ -366,3 +366,30 @@ async def test_a_pause_of_the_network_costs_no_task_before_three_heartbeats_are_
     assert [await pause(host, 5, 6) for host in (worker, swarm.leader)] == [4, 4]
     assert await pause(worker, 20, 35) == 4
     assert await pause(worker, 5, 20) == 5
+
+
+@given(3, 1)
+async def test_a_worker_that_reaches_only_followers_stays_ready(swarm: Swarm) -> None:
+    leader, *followers, worker = swarm.hosts
+    cluster = await must(leader, "GET", "/swarm")
+    await must(
+        leader, "POST", "/swarm/update?version=1", cluster["Spec"] | {"Dispatcher": {"HeartbeatPeriod": 5 * 10**9}}
+    )
+    await trio.sleep(4)
+    swarm.switch.blocked = {frozenset((worker.address, leader.address))}
+    await trio.sleep(40)
+    await deploy(leader, "each", GLOBAL)
+    await trio.sleep(5)
+    node = leader.manager.views.nodes.find(worker.status.node_id)
+    assert (node.down_at, node.address, worker.status.error, len(worker.machine.processes)) == (
+        0,
+        worker.address,
+        "",
+        1,
+    )
+    swarm.heal()
+    await trio.sleep(40)
+    swarm.switch.blocked = {frozenset((worker.address, follower.address)) for follower in followers}
+    for _ in range(10):
+        await trio.sleep(1)
+        assert not worker.status.error
