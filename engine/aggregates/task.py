@@ -1,7 +1,8 @@
 """A task: one attempt to run a container of a service on a node. Stored in the cluster's log.
 
 The leader says what is desired of a task, and why; its node reports the phase that it has reached. Both only go
-forward: a task never runs twice, and another task takes its place.
+forward: a task never runs twice, and another task takes its place. The exception is a shutdown of which the node has
+not been told yet (`provisional`).
 """
 
 from __future__ import annotations
@@ -128,11 +129,17 @@ class AssignTask(TaskCommand, frozen=True, kw_only=True):
 
 
 class WantTask(TaskCommand, frozen=True, kw_only=True):
-    """Does nothing if a later phase is desired already. given_up: see `TaskState`."""
+    """Does nothing if a later phase is desired already, except that it makes a provisional shutdown final. given_up,
+    provisional: see `TaskState`."""
 
     desired: Phase
     reason: str
     given_up: int = 0
+    provisional: bool = False
+
+
+class ReinstateTask(TaskCommand, frozen=True, kw_only=True):
+    """Take back a provisional shutdown. Does nothing for any other task."""
 
 
 class ReportTask(TaskCommand, frozen=True, kw_only=True):
@@ -173,6 +180,14 @@ class TaskWanted(Event, frozen=True, kw_only=True):
     desired: Phase
     reason: str
     given_up: int = 0
+    provisional: bool = False
+
+
+class TaskReinstated(Event, frozen=True, kw_only=True):
+    """The task's node is back before another one has got its replacement, so it is wanted again."""
+
+    NAME: ClassVar[str] = "task.reinstated"
+    at: int
 
 
 class TaskReported(Event, frozen=True, kw_only=True):
@@ -192,7 +207,7 @@ class TaskRemoved(Event, frozen=True, kw_only=True):
     at: int
 
 
-TaskEvent = TaskCreated | TaskAssigned | TaskWanted | TaskReported | TaskEnded | TaskRemoved
+TaskEvent = TaskCreated | TaskAssigned | TaskWanted | TaskReinstated | TaskReported | TaskEnded | TaskRemoved
 
 
 class TaskStatus(enum.Enum):
@@ -212,6 +227,7 @@ TRANSITIONS: dict[tuple[TaskStatus, type[Event]], tuple[TaskStatus, str]] = {
     (_T.PENDING, TaskEnded): (_T.ENDED, "leader"),
     (_T.ASSIGNED, TaskReported): (_T.ASSIGNED, "node"),
     (_T.ASSIGNED, TaskWanted): (_T.ASSIGNED, "leader"),
+    (_T.ASSIGNED, TaskReinstated): (_T.ASSIGNED, "leader"),
     (_T.ASSIGNED, TaskEnded): (_T.ENDED, "node, or the leader for a lost one"),
     (_T.ENDED, TaskWanted): (_T.ENDED, "leader"),
     (_T.ENDED, TaskRemoved): (_T.REMOVED, "reaper"),
@@ -221,7 +237,9 @@ TRANSITIONS: dict[tuple[TaskStatus, type[Event]], tuple[TaskStatus, str]] = {
 class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """serial: its number among the tasks of its service. revision: the service's version when it was made. slot: the
     number of a replica or completion, or for the global modes a node's id. given_up: the service's version at which the
-    restart policy left the slot empty after this task; else 0. running_at: 0 if it was never seen running."""
+    restart policy left the slot empty after this task; else 0. running_at: 0 if it was never seen running.
+    provisional: it was shut down because its node was lost, and the node is not told before the leader has decided
+    whether it may keep the task."""
 
     id: TaskID
     status: TaskStatus = TaskStatus.ABSENT
@@ -242,6 +260,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     updated_at: int = 0
     seen_at: int = 0
     running_at: int = 0
+    provisional: bool = False
 
     @property
     def is_wanted(self) -> bool:
@@ -301,7 +320,9 @@ def evolve(state: TaskState, event: TaskEvent) -> TaskState:
             state = replace(state, node_id=event.node_id, claims=event.claims, addresses=event.addresses)
             return replace(state, volumes=event.volumes, seen=Observation(phase=Phase.ASSIGNED), seen_at=event.at)
         case TaskWanted():
-            return replace(state, desired=event.desired, given_up=event.given_up)
+            return replace(state, desired=event.desired, given_up=event.given_up, provisional=event.provisional)
+        case TaskReinstated():
+            return replace(state, desired=Phase.RUNNING, provisional=False)
         case TaskReported() | TaskEnded():
             running_at = state.running_at or (event.at if event.seen.phase is Phase.RUNNING else 0)
             return replace(state, seen=event.seen, seen_at=event.at, running_at=running_at)
@@ -311,7 +332,7 @@ def evolve(state: TaskState, event: TaskEvent) -> TaskState:
             assert_never(event)
 
 
-TaskCommands = CreateTask | AssignTask | WantTask | ReportTask | RemoveTask
+TaskCommands = CreateTask | AssignTask | WantTask | ReinstateTask | ReportTask | RemoveTask
 
 
 def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
@@ -344,9 +365,9 @@ def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
                 ),
             )
         case WantTask():
-            if command.desired.rank <= state.desired.rank:
-                return ()
-            return (TaskWanted(at=at, desired=command.desired, reason=command.reason, given_up=command.given_up),)
+            return _want(state, command)
+        case ReinstateTask():
+            return (TaskReinstated(at=at),) if state.provisional and state.occupies else ()
         case ReportTask(seen=seen):
             is_new = seen.follows(state.seen) if state.node_id else seen != state.seen
             if state.has_ended or command.node_id != state.node_id or not is_new:
@@ -356,6 +377,20 @@ def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
             return (TaskRemoved(at=at),) if state.has_ended else ()
         case _:
             assert_never(command)
+
+
+def _want(state: TaskState, command: WantTask) -> tuple[Event, ...]:
+    confirms = state.provisional and not command.provisional and command.desired is state.desired
+    if command.desired.rank <= state.desired.rank and not confirms:
+        return ()
+    wanted = TaskWanted(
+        at=command.at,
+        desired=command.desired,
+        reason=command.reason,
+        given_up=command.given_up,
+        provisional=command.provisional,
+    )
+    return (wanted,)
 
 
 DECIDER: Decider[TaskState] = Decider(

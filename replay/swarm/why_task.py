@@ -110,7 +110,8 @@ class TaskStories:
         if state.is_wanted and not state.has_ended:
             return f"{label} has been {seen.phase.value}{where} since {self._times.since(state.seen_at)}{error}."
         own = list(self._log.history(f"task:{state.id}"))
-        for recorded in own:
+        returns = [recorded.position for recorded in own if isinstance(recorded.event, task.TaskReinstated)]
+        for recorded in (recorded for recorded in own if recorded.position > max(returns, default=0)):
             match recorded.event:
                 case task.TaskWanted(desired=desired, reason=reason) if desired.is_end:
                     cause, when = self._cause(state, recorded.position, reason), self._times.at(recorded.time_ns)

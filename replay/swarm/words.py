@@ -95,6 +95,8 @@ def _of_services(event: Event) -> str:
             return f"removed, because a plugin failed: {event.error}"
         case task.TaskCreated():
             return f"created: {event.origin.reason}"
+        case task.TaskReinstated():
+            return "wanted again, because its node is back"
         case task.TaskAssigned():
             return f"assigned to node {event.node_id}"
         case task.TaskWanted():

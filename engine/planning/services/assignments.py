@@ -70,7 +70,9 @@ class Assignments:
         for task in views.tasks.of(node_id):
             service = views.services.get(task.service_id)
             assert service is not None, "a service ends after its tasks"
-            items[task.id] = TaskItem(task=task, is_balanced=bool(service.vips) or service.id in self._everywhere)
+            items[task.id] = TaskItem(
+                task=_as_told(task), is_balanced=bool(service.vips) or service.id in self._everywhere
+            )
             if task.occupies and (key := spec_key(task)) not in items:
                 revision = service.revisions[task.revision]
                 items[key] = known.get(key) or self._spec(revision)
@@ -140,6 +142,11 @@ class Assignments:
                 )
                 audience[key] = item
         self._basis = basis
+
+
+def _as_told(task: TaskState) -> TaskState:
+    """A node does not learn of a provisional shutdown, which the leader may take back."""
+    return replace(task, desired=Phase.RUNNING) if task.provisional and task.occupies else task
 
 
 def _as_tunneled(network: SwarmNetworkState, version: int) -> SwarmNetworkState:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from engine.aggregates.node import STOPPED, NodeState, NodeStatus
-from engine.aggregates.task import Phase, TaskState
+from engine.aggregates.task import Phase, ReinstateTask, RemoveTask, TaskState, WantTask
 from engine.aggregates.values.cluster import HOUR_NS, SECOND_NS, Availability
 from engine.planning.services.constraints import broken_constraint
 from engine.planning.services.draft import Draft
@@ -21,7 +21,39 @@ def evict(draft: Draft) -> None:
         if task.is_wanted and not task.has_ended and (reason := _objection(draft, task)):
             # The task of a job may have done its work, or may still do it. Only the policy can allow a second one.
             once = spec.mode.is_job and task.occupies and spec.restart.condition == "none"
-            draft.want(task, Phase.SHUTDOWN, reason, gives_up=once)
+            if _may_return(draft, task):
+                shutdown = WantTask(
+                    task_id=task.id, at=draft.now, desired=Phase.SHUTDOWN, reason=reason, provisional=True
+                )
+                draft.apply(task.slot, shutdown)
+            else:
+                draft.want(task, Phase.SHUTDOWN, reason, gives_up=once)
+
+
+def _may_return(draft: Draft, task: TaskState) -> bool:
+    """Whether a task could go on if its node came back. The leader takes cluster volumes from a lost node."""
+    node = draft.views.nodes.get(task.node_id)
+    is_down = node is not None and node.status is NodeStatus.DOWN
+    return is_down and task.is_running and not (task.volumes or draft.service.spec.mode.is_job)
+
+
+def settle_evictions(draft: Draft) -> None:
+    """Let a node that has come back keep each task whose replacement has no node yet. Make other shutdowns final."""
+    for task in draft.limited(task for task in draft.tasks if task.provisional and task.occupies):
+        successors = [other for other in draft.slots[task.slot].values() if other.serial > task.serial]
+        node = draft.views.nodes.get(task.node_id)
+        if any(other.node_id for other in successors):
+            draft.want(task, Phase.SHUTDOWN, "its replacement has a node")
+        elif node is None or node.status is not NodeStatus.READY:
+            continue
+        elif reason := _objection(draft, task) or ("" if draft.is_current(task) else "the service was updated"):
+            draft.want(task, Phase.SHUTDOWN, reason)
+        else:
+            draft.apply(task.slot, ReinstateTask(task_id=task.id, at=draft.now))
+            for other in successors:
+                draft.want(other, Phase.REMOVE, f"task {task.id} is back")
+                draft.report(other, Phase.SHUTDOWN)
+                draft.apply(task.slot, RemoveTask(task_id=other.id, at=draft.now))
 
 
 def _objection(draft: Draft, task: TaskState) -> str:

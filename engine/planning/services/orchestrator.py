@@ -15,7 +15,7 @@ from engine.aggregates.decider import Command
 from engine.aggregates.service import ServiceState
 from engine.planning.services.allocator import plan_guests, plan_numbers, plan_withdrawals
 from engine.planning.services.draft import Draft
-from engine.planning.services.enforcer import end_unattended, evict
+from engine.planning.services.enforcer import end_unattended, evict, settle_evictions
 from engine.planning.services.reaper import reap, remove_tasks
 from engine.planning.services.restarts import restart_ended, start_ready
 from engine.planning.services.rolling import advance_update, watch_update
@@ -24,7 +24,18 @@ from engine.planning.services.slots import fill_slots
 from engine.planning.services.volumes import plan_publications
 from engine.projections.cluster import ClusterViews
 
-PLANNERS = (evict, watch_update, restart_ended, fill_slots, advance_update, end_unattended, start_ready, schedule, reap)
+PLANNERS = (
+    evict,
+    settle_evictions,
+    watch_update,
+    restart_ended,
+    fill_slots,
+    advance_update,
+    end_unattended,
+    start_ready,
+    schedule,
+    reap,
+)
 REMOVAL = (remove_tasks, end_unattended, reap)
 
 

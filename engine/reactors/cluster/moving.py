@@ -1,7 +1,7 @@
 """Follows the addresses of a node's host, which may change at a reboot or while it runs.
 
-An address that the engine has chosen, or has taken from an interface, is chosen again when it is gone. One that the user
-gave as a number is never replaced: it may belong to a VPN that is not up yet, and the next best network may be public.
+An address that the engine has chosen, or has taken from an interface, is chosen again when it is gone. One given as
+a number is never replaced: it may belong to a VPN that is not up yet, and the next best network may be public.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ async def current_addresses(
     """Return the addresses that a node should use now: its recorded ones, unless they are gone and can be replaced.
 
     Args:
-        dial: Connects to a manager, to learn which of the host's addresses leads there. None if there is no time for it.
+        dial: Connects to a manager, to learn which of the host's addresses leads there. None during a start.
     """
     addresses, requested = own.addresses, own.addresses.requested
     if requested is None or all(has_address(interfaces, address) for address in _bound(addresses)):

@@ -126,7 +126,7 @@ async def from_a_worker(swarm: Swarm) -> None:
                 "GET",
                 "/nodes" if isinstance(message, Report) else random.choice(("/tasks", "/networks/net?verbose=1")),
             )
-            first.manager.sessions._refilled_at.clear()
+            first.manager.sessions._allowance._full_at.clear()
         nursery.cancel_scope.cancel()
     worker.thaw()
     assert list(first.manager.views.tasks.of(first.status.node_id)) == own

@@ -393,3 +393,21 @@ async def test_a_worker_that_reaches_only_followers_stays_ready(swarm: Swarm) ->
     for _ in range(10):
         await trio.sleep(1)
         assert not worker.status.error
+
+
+@given(1, 1)
+async def test_a_node_that_comes_back_keeps_the_tasks_that_have_no_replacement(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy(manager, "pinned", {"Replicated": {"Replicas": 1}}, Placement=ON_WORKER)
+    await deploy(manager, "each", GLOBAL)
+    await trio.sleep(1)
+    await deploy(manager, "free", {"Replicated": {"Replicas": 2}})
+    await trio.sleep(1)
+    swarm.isolate(worker)
+    await trio.sleep(30)
+    assert {task.is_wanted for task in manager.manager.views.tasks.of(worker.status.node_id)} == {False}
+    swarm.heal()
+    await trio.sleep(20)
+    views = manager.manager.views
+    assert (len(worker.machine.begun), len(worker.machine.processes), len(manager.machine.processes)) == (3, 2, 3)
+    assert [task.serves for task in views.tasks.of(views.services.find("pinned").id)] == [True]
