@@ -302,10 +302,9 @@ def _drivers(
     async def begin(nursery: trio.Nursery) -> None:
         await nursery.start(runtime.run)
         await nursery.start(networking.run)
-        if read_only:
-            return
-        await storage.layers.repair()
-        run_forever(nursery, "storage sweeper", storage.sweep)
+        if not read_only:
+            await storage.layers.repair()
+            run_forever(nursery, "storage sweeper", storage.sweep)
 
     folders = LinuxContainerFolders(storage.places, id_map.root if id_map is not None else (0, 0))
     return Drivers(

@@ -38,7 +38,8 @@ _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
 _NETLINK_CAP_ACK = 10
 """An error contains only the header of the refused message."""
 _RECEIVE_BYTES = 1 << 17
-_SO_SNDBUFFORCE = 32
+_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_NOTIFICATION_BYTES_MAX = 4 << 20
 _BATCH_BYTES_MAX = 1 << 24
 
 
@@ -74,6 +75,22 @@ def open_socket(protocol: int) -> socket.socket:
         opened.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
     opened.bind((0, 0))
     return opened
+
+
+def subscribe(protocol: int, groups: int) -> socket.socket:
+    """Return a socket for the notifications of the calling thread's namespace. groups: a bit for each."""
+    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    with contextlib.suppress(PermissionError):  # A rootless engine keeps the default.
+        opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _NOTIFICATION_BYTES_MAX)
+    opened.bind((0, groups))
+    return opened
+
+
+def notifications(opened: socket.socket, decoder: Marshal, limit: int) -> Iterator[nlmsg]:
+    """Yield the messages of at most `limit` datagrams that have arrived. Raises OSError(ENOBUFS) if some were lost."""
+    with contextlib.suppress(BlockingIOError):
+        for _ in range(limit):
+            yield from decoder.parse(opened.recv(_RECEIVE_BYTES))
 
 
 def encoded(message: nlmsg, kind: int, flags: int = 0) -> bytes:
