@@ -26,7 +26,7 @@ from engine.aggregates.values.network_drivers import (
     OVERLAY,
     NetworkDriver,
 )
-from engine.aggregates.values.subnet import Pool, by_family, mac_address, next_in_pools
+from engine.aggregates.values.subnet import Pool, by_family, first_free, mac_address, next_in_pools
 
 
 class NetworkCommand(Command, frozen=True, kw_only=True):
@@ -121,7 +121,8 @@ class ReportNetworkFailed(NetworkCommand, frozen=True, kw_only=True):
 
 class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
     """Allocate an endpoint for a container. address, ipv6_address: requested by the user, or "". seed: random bytes for
-    the MAC address, used if there is no IPv4 address. ipv6: whether the container has IPv6."""
+    the MAC address, used if there is no IPv4 address. ipv6: whether the container has IPv6. preferred: addresses that
+    it gets if they are free and the user has requested none."""
 
     endpoint_id: EndpointID
     container_id: ContainerID
@@ -131,6 +132,7 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
     dns_names: tuple[str, ...] = ()
     seed: bytes = b""
     ipv6: bool = True
+    preferred: tuple[str, ...] = ()
 
 
 class AssignEndpoint(NetworkCommand, frozen=True, kw_only=True):
@@ -183,6 +185,9 @@ class NetworkRedefined(Event, frozen=True, kw_only=True):
 class EndpointAllocated(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "network.endpoint_allocated"
     endpoint: Endpoint
+    reused: tuple[str, ...] = ()
+    """Its addresses that the container had before. They do not move the cursors, or the next new container would get
+    the address of a stopped one."""
 
 
 class EndpointAssigned(Event, frozen=True, kw_only=True):
@@ -300,8 +305,9 @@ def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
         case EndpointAllocated() | EndpointAssigned():
             endpoint = event.endpoint
             cursors = dict(state.cursors)
+            reused = event.reused if isinstance(event, EndpointAllocated) else ()
             for pool, address in zip(state.settings.pools, _addresses(state, endpoint), strict=True):
-                if address:
+                if address and address not in reused:
                     cursors[pool.subnet] = address
             endpoints = {**state.endpoints, ContainerID(endpoint.container_id): endpoint}
             return replace(state, endpoints=endpoints, cursors=cursors)
@@ -400,17 +406,21 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         container_id=command.container_id,
         dns_names=command.dns_names,
     )
+    reused = []
     for six, pools in by_family(state.settings.pools) if state.settings.node_ipam == DEFAULT_IPAM else ():
         if six and not command.ipv6:
             continue
         wanted = command.ipv6_address if six else command.address
-        pool, address = next_in_pools(pools, taken, wanted, state.cursors)
+        previous = None if wanted else first_free(pools, taken, command.preferred)
+        pool, address = previous or next_in_pools(pools, taken, wanted, state.cursors)
+        if previous:
+            reused.append(address)
         endpoint = addressed(endpoint, state.settings, pool, address, int(pool.subnet.partition("/")[2]))
     if state.settings.driver_record.own_mac:
         only_six_is_fixed = command.ipv6_address and not command.address
         lasting = endpoint.ipv6_address if only_six_is_fixed else endpoint.ipv4_address
         endpoint = replace(endpoint, mac_address=command.mac_address or mac_address(lasting, command.seed))
-    return (EndpointAllocated(endpoint=endpoint),)
+    return (EndpointAllocated(endpoint=endpoint, reused=tuple(reused)),)
 
 
 def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address: str, prefix_length: int) -> Endpoint:

@@ -182,6 +182,7 @@ def allocate(
         mac_address=config.mac_address or state.config.mac_address,
         dns_names=state.dns_names(config.aliases or ()),
         seed=seed,
+        preferred=tuple(address for owner, address in state.last_addresses if owner == network_id),
         ipv6=wants_ipv6(config.driver_opts, state.host.sysctls),
     )
 

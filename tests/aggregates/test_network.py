@@ -226,3 +226,18 @@ def test_a_network_with_containers_or_of_a_user_stays_as_it_is(command: Command)
 
 def test_a_predefined_network_without_containers_can_be_retired() -> None:
     assert after(create(predefined=True), READY, RETIRE).status is NetworkStatus.REMOVING
+
+
+@pytest.mark.parametrize(
+    ("preferred", "expected"),
+    [
+        ("172.18.0.5", "172.18.0.5"),
+        *((unusable, "172.18.0.3") for unusable in ("172.18.0.2", "172.18.0.1", "172.18.0.7", "10.0.0.2")),
+    ],
+)
+def test_a_preferred_address_is_allocated_only_if_it_is_free(preferred: str, expected: str) -> None:
+    state = DECIDER.initial(ID)
+    for command in (CREATE, READY, allocate(OTHER), allocate(preferred=(preferred,))):
+        for event in DECIDER.decide(state, command):
+            state = DECIDER.evolve(state, event)
+    assert state.endpoints[ONE].ipv4_address == expected

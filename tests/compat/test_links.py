@@ -63,7 +63,8 @@ def test_hosts_follow_a_linked_container_to_its_next_address(engine: Engine) -> 
     engine.cli("exec", "web", "sh", "-c", "echo 10.1.2.3 mine >> /etc/hosts")
     before = address(engine, "db")
     engine.cli("stop", "-t", "0", "db")
-    run(engine, "other")
+    for verb in ("disconnect", "connect"):  # Otherwise it would get its last address.
+        engine.cli("network", verb, "bridge", "db")
     engine.cli("start", "db")
     after = address(engine, "db")
     assert after != before

@@ -61,7 +61,8 @@ def test_what_a_link_opens_follows_the_linked_container(engine: Engine) -> None:
     before = serve(engine, "db", "--expose", "80")
     run(engine, "web", "--link", "db")
     engine.cli("stop", "-t", "0", "db")
-    run(engine, "other")
+    for verb in ("disconnect", "connect"):  # Otherwise it would get its last address.
+        engine.cli("network", verb, "bridge", "db")
     engine.cli("start", "db")
     after = address(engine, "db")
     assert after != before

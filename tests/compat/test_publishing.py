@@ -167,3 +167,29 @@ def test_the_rules_do_not_grow_with_ports_and_networks(engine: Engine) -> None:
     serve(engine, "--network", "yard", "-p", "9000-9499:9000-9499", command="exec sleep 1000")
     assert rules() == before
     assert engine.in_namespace("nft", "list", "map", "ip", "ishmael", "published_any").stdout.count("tcp . ") == 500
+
+
+def test_a_container_keeps_its_addresses_across_restarts(engine: Engine) -> None:
+    """A new container does not take the address of a stopped one, and an old namespace does not keep answering."""
+
+    def addresses(name: str) -> tuple[str, str]:
+        endpoint = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"]["yard"]
+        return endpoint["IPAddress"], endpoint["GlobalIPv6Address"]
+
+    def run(name: str) -> None:
+        engine.cli(
+            "run", "-d", "--name", name, "--network", "yard", "--stop-signal", "KILL", "busybox", "sleep", "1000"
+        )
+
+    engine.cli("network", "create", "--ipv6", "yard")
+    run("first")
+    run("second")
+    before = [addresses("first"), addresses("second")]
+    endpoint_id = engine.json("/containers/first/json")["NetworkSettings"]["Networks"]["yard"]["EndpointID"]
+    with open(f"/proc/{engine.json('/containers/first/json')['State']['Pid']}/ns/net"):
+        engine.cli("stop", "first", "second")
+        engine.cli("start", "first")
+        assert f"veth{endpoint_id[:7]}" not in engine.in_namespace("ip", "link").stdout
+    run("third")
+    engine.cli("start", "second")
+    assert [addresses("first"), addresses("second")] == before

@@ -113,6 +113,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The number of reported OOM kills in this run."""
     error: str = ""
     endpoints: tuple[Endpoint, ...] = ()
+    last_addresses: tuple[tuple[str, str], ...] = ()
+    """(network id, address) of the last run. The next one gets the same addresses if they are free."""
     ports: tuple[PublishedPort, ...] = ()
     carrier: str = ""
     """The endpoint that published ports lead to."""
@@ -380,6 +382,12 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         oom_killed=state.oom_killed or event.oom_killed,
         finished_at=event.at,
         endpoints=(),
+        last_addresses=tuple(
+            (endpoint.network_id, address)
+            for endpoint in state.endpoints
+            for address in (endpoint.ipv4_address, endpoint.ipv6_address)
+            if address
+        ),
         ports=(),
         kill_signal=0,
         connecting=(),
@@ -417,6 +425,7 @@ def _disconnected(state: ContainerState, event: e.ContainerDisconnected) -> Cont
         state,
         networks=tuple(attachment for attachment in state.networks if not _is_left(attachment, event)),
         endpoints=tuple(x for x in state.endpoints if x.network_id != event.network_id),
+        last_addresses=tuple(pair for pair in state.last_addresses if pair[0] != event.network_id),
         ports=() if state.carrier in left else state.ports,
         disconnecting=tuple(n for n in state.disconnecting if n != event.network_id),
     )

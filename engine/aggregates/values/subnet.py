@@ -213,6 +213,18 @@ def next_in_pools(
     return last, next_address(last, taken, wanted, cursors.get(last.subnet, ""))
 
 
+def first_free(pools: Sequence[Pool], taken: Collection[str], candidates: Sequence[str]) -> tuple[Pool, str] | None:
+    """Return the first candidate that one of the pools could allocate now, with that pool."""
+    for address in candidates:
+        pool = pool_of(pools, address)
+        if pool is None or address in taken or address in _held_back(pool.gateway, *pool.auxiliary.values()):
+            continue
+        first, last = _assignable(pool.subnet, pool.ip_range)
+        if first <= int(ipaddress.ip_address(address)) <= last:
+            return pool, address
+    return None
+
+
 @functools.lru_cache(maxsize=256)
 def _held_back(*addresses: str) -> frozenset[str]:
     """Return the addresses in the form of allocated ones: a user may write a gateway as `2001:db8::0001`."""

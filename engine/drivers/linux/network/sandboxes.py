@@ -12,7 +12,7 @@ import contextlib
 import errno
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -48,6 +48,9 @@ from engine.drivers.ports.runtime import ConfirmPid
 from engine.errors import Fault, PortError
 
 
+_ABANDONED_MAX = 4096
+
+
 class _Held:
     """The engine's resources for one joined endpoint. netns_fd: for a link without an end on the host, its
     namespace."""
@@ -81,6 +84,8 @@ class LinuxSandboxes:
         self._relays = Relays(kernel.socket_to_containers)
         self._opened: dict[ContainerID, ReadySandbox] = {}
         self._held: dict[tuple[ContainerID, str], _Held] = {}
+        self._abandoned: dict[tuple[str, str], str] = {}
+        """The veths that were left to disappear with their namespaces, by network and address."""
 
     async def open(
         self,
@@ -153,6 +158,9 @@ class LinuxSandboxes:
         try:
             for join in linked:
                 held.append((join, self._reserve(join)))
+            addresses = [address for join in linked for address in _addresses(join) if address in self._abandoned]
+            for veth in {self._abandoned.pop(address) for address in addresses}:
+                await self._kernel.links.call(partial(self._delete, veth))
             if linked:
                 await self._kernel.links.call(lambda: self._join(netns_fd, linked, ready))
         except BaseException:
@@ -175,7 +183,9 @@ class LinuxSandboxes:
         deleting them here would take 30 ms each."""
         self._forget_opened(container_id)
         linked = [join for join in joins if self._kernel.connects(join)]
-        if any(not sandbox_gone or join.ports or join.endpoint.source or self._is_apart(join) for join in linked):
+        if sandbox_gone:
+            self._abandon(join for join in linked if is_bridged(join))
+        if any(_must_delete(join, sandbox_gone) or join.ports or self._is_apart(join) for join in linked):
             await self._kernel.links.call(lambda: self._leave(container_id, linked, sandbox_gone=sandbox_gone))
         for join in linked:
             self._let_go(container_id, join)
@@ -236,6 +246,12 @@ class LinuxSandboxes:
         for held in self._held.values():
             held.leave_clients_attached()
         self._held.clear()
+
+    def _abandon(self, joins: Iterable[Join]) -> None:
+        for join in joins:
+            self._abandoned.update(dict.fromkeys(_addresses(join), veth_name(join.endpoint.endpoint_id)))
+        while len(self._abandoned) > _ABANDONED_MAX:
+            del self._abandoned[next(iter(self._abandoned))]
 
     def _reserve(self, join: Join, *, tolerant: bool = False) -> list[Reservation]:
         made: list[Reservation] = []
@@ -374,9 +390,7 @@ class LinuxSandboxes:
         self._kernel.firewall.withdraw(self._publications(*joins))
         self._close_between(joins)
         for join in joins:
-            # Sockets that are closing may keep a namespace for minutes. On an overlay network its address is soon
-            # another container's, whose packets it would take.
-            if not sandbox_gone or join.network.driver == OVERLAY.name or join.endpoint.source:
+            if _must_delete(join, sandbox_gone):
                 if is_bridged(join):
                     self._delete(veth_name(join.endpoint.endpoint_id))
                 else:
@@ -434,6 +448,20 @@ class LinuxSandboxes:
             self._kernel.deletions.delete_at(index)
         except OSError as error:
             raise _join_failed(error) from error
+
+
+def _must_delete(join: Join, sandbox_gone: bool) -> bool:
+    """Whether a link that leaves is deleted, instead of disappearing with its namespace.
+
+    Sockets that are closing may keep a namespace for minutes, and its link would take the packets of the next container
+    with that address. On a local bridge, the link is deleted only when that happens, because it is rare.
+    """
+    return not sandbox_gone or not is_bridged(join) or join.network.driver == OVERLAY.name or bool(join.endpoint.source)
+
+
+def _addresses(join: Join) -> list[tuple[str, str]]:
+    endpoint = join.endpoint
+    return [(endpoint.network_id, address) for address in (endpoint.ipv4_address, endpoint.ipv6_address) if address]
 
 
 def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
