@@ -10,11 +10,13 @@ import socket
 import struct
 import subprocess
 import tracemalloc
+from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from engine.drivers.linux.network import userland_proxy
+from engine.drivers.linux.network import hostports, userland_proxy
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.ports.network import NetworkSpec
 from engine.errors import PortError
@@ -400,3 +402,35 @@ async def test_the_engines_own_changes_do_not_cause_a_check(world: World) -> Non
     await trio.run_process(["nft", "flush ruleset"])
     with trio.fail_after(10):
         await inspector.wait_for_change()
+
+
+@pytest.mark.parametrize("was_published", [True, False])
+async def test_a_client_whose_first_packet_was_lost_reaches_the_next_container(
+    world: World, was_published: bool
+) -> None:
+    """The packet went to the previous container, or arrived between the reservation of the port and its publication."""
+    spec = await world.network(18)
+    silence = [
+        "nft",
+        "add table ip silence; add chain ip silence in { type filter hook input priority 0; policy drop; }",
+    ]
+    previous = await world.container(spec, 2, *([published(8080)] if was_published else []))
+    await world.inside(previous.netns_fd, lambda: subprocess.run(silence, check=True))
+    reservation = None if was_published else hostports.reserve(published(8080), "", relayed=False)
+    with await world.inside(world.outside_fd, socket.socket) as client:
+        client.setblocking(False)
+        assert client.connect_ex((HOST_ADDRESS, 8080)) == errno.EINPROGRESS
+        with trio.fail_after(10):
+            while "dport=8080" not in await world.inside(HOST, Path("/proc/thread-self/net/nf_conntrack").read_text):
+                await trio.sleep(0.01)
+        if reservation is not None:
+            reservation.close()
+        successor = await world.container(spec, 3)
+        await world.serve_tcp(successor.netns_fd, 80)
+        await world.networking.sandboxes.withdraw(previous.container_id, previous.joins[0])
+        await world.networking.sandboxes.publish(
+            successor.container_id, replace(successor.joins[0], ports=(published(8080),))
+        )
+        with trio.fail_after(20):
+            await trio.lowlevel.wait_writable(client)
+        assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0

@@ -1,7 +1,8 @@
-"""Deletes tracked UDP flows when their destination changes: a published port, or the resolver of a sandbox.
+"""Deletes tracked flows when their destination changes: a published port, or the resolver of a sandbox.
 
 If a UDP flow was tracked before its port was published, it keeps its old destination as long as packets arrive. If it
-was tracked while the port was published, it keeps leading to a removed container. TCP connections end by themselves.
+was tracked while the port was published, it keeps leading to a removed container. TCP connections end by themselves,
+unless they have never been answered (stale_flows.py).
 
 Source: linux/netfilter/nfnetlink_conntrack.h; moby deletes the same entries (drivers/bridge, clearConntrackEntries).
 """
@@ -21,6 +22,9 @@ from engine.drivers.linux.network import netlink
 
 _SUBSYSTEM = NFNL_SUBSYS_CTNETLINK << 8
 _LOOKS_MAX = 2
+_SEEN_REPLY = 1 << 1
+_UNANSWERED_MAX = 10_000
+"""Anybody can fill the table with unanswered flows, and each one that is read costs time and memory."""
 
 
 def forget_udp(netfilter: socket.socket, ports: Iterable[PublishedPort]) -> None:
@@ -45,12 +49,39 @@ def forget_misdirected(ports: Collection[int], is_wrong: Callable[[str, int, str
     """Delete some of the UDP flows to these ports in the calling thread's namespace. is_wrong: takes the address and
     the port that the client sends to, and the address that its packets reach."""
     with contextlib.suppress(OSError), netlink.open_socket(netlink.NETFILTER) as netfilter:
-        for family, prefix in ((socket.AF_INET, "CTA_IP_V4"), (socket.AF_INET6, "CTA_IP_V6")):
+        for family in (socket.AF_INET, socket.AF_INET6):
             for entry in _flows(netfilter, family, ports):
-                asked = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_DST")
-                port = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_DST_PORT")
-                if is_wrong(asked, port, entry.get_nested("CTA_TUPLE_REPLY", "CTA_TUPLE_IP", f"{prefix}_SRC")):
+                if is_wrong(*_destination(entry, family)):
                     _delete(netfilter, family, entry)
+
+
+def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -> None:
+    """Delete some of the TCP flows that have seen no reply. See `forget_misdirected`."""
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    request = _message(family)
+    request["attrs"] = [
+        ("CTA_TUPLE_ORIG", {"attrs": [("CTA_TUPLE_PROTO", {"attrs": [("CTA_PROTO_NUM", socket.IPPROTO_TCP)]})]}),
+        ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", nfctsocket.FILTER_FLAG_CTA_PROTO_NUM)]}),
+        ("CTA_STATUS", 0),
+        ("CTA_STATUS_MASK", _SEEN_REPLY),
+    ]
+    with contextlib.suppress(OSError), netlink.open_socket(netlink.NETFILTER) as netfilter:
+        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
+        entries = netlink.query(netfilter, request, kind, dump=True, limit=_UNANSWERED_MAX)
+        with netlink.open_socket(netlink.NETFILTER) as deletions:
+            for entry in entries:
+                if not entry.get_attr("CTA_STATUS") & _SEEN_REPLY and is_wrong(*_destination(entry, family)):
+                    _delete(deletions, family, entry)
+
+
+def _destination(entry: nlmsg, family: int) -> tuple[str, int, str]:
+    """Return the address and the port that the client sends to, and the address that its packets reach."""
+    prefix = "CTA_IP_V4" if family == socket.AF_INET else "CTA_IP_V6"
+    return (
+        entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_DST"),
+        entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_DST_PORT"),
+        entry.get_nested("CTA_TUPLE_REPLY", "CTA_TUPLE_IP", f"{prefix}_SRC"),
+    )
 
 
 def _flows(netfilter: socket.socket, family: int, ports: Collection[int]) -> list[nlmsg]:

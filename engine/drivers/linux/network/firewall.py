@@ -86,7 +86,14 @@ class NftablesFirewall:
     """Tables `ip ishmael` and `ip6 ishmael` of the calling thread's namespace. The first link that needs `bridge
     ishmael` creates it, so that a host without links has no hook on its bridges."""
 
-    def __init__(self, policy: ruleset.Policy, engine_id: str = "") -> None:
+    def __init__(
+        self,
+        policy: ruleset.Policy,
+        engine_id: str = "",
+        port_changed: Callable[[Sequence[Publication], bool], None] = lambda *_: None,
+    ) -> None:
+        """port_changed: called after ports were published (True) or withdrawn (False)."""
+        self._port_changed = port_changed
         self._engine_id = engine_id
         self._refused: set[str] = set()
         """Ports that a container of another engine uses. The failed request also withdraws them, which must be
@@ -205,12 +212,14 @@ class NftablesFirewall:
             partial(nft_elements.publish, self._netfilter, publications, before_replacing=assert_free)
         )
         conntrack.forget_udp(self._netfilter, [each.port for each in publications])
+        self._port_changed(publications, True)
 
     def withdraw(self, publications: Sequence[Publication]) -> None:
         refused = {each.place for each in publications} & self._refused
         self._refused -= refused
         nft_elements.withdraw(self._netfilter, [each for each in publications if each.place not in refused])
         conntrack.forget_udp(self._netfilter, [each.port for each in publications])
+        self._port_changed(publications, False)
 
     def _assert_free(self, publications: Sequence[Publication]) -> None:
         """Raises PortError for a port that a container of another engine uses, even if that engine does not run."""

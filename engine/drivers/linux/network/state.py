@@ -30,6 +30,7 @@ from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.monitor import Monitor
 from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
 from engine.drivers.linux.network.ruleset import Policy
+from engine.drivers.linux.network.stale_flows import StaleFlows
 from engine.drivers.ports.network import Join
 from engine.errors import Fault, PortError
 
@@ -88,6 +89,7 @@ class Kernel:
         self._pool_thread = NamespaceThread("network-pool")
         self.names = NamespaceThread("network-names")
         """Opens sockets to name servers on a container's networks, so that no start waits for it."""
+        self._flows_thread = NamespaceThread("network-flows")
         self.host = NamespaceThread("network-host")
         """Waits for the host's other firewalls. `host_firewall` may only be used there."""
         self.host_firewall = HostFirewall(())
@@ -137,10 +139,11 @@ class Kernel:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Open everything, write the base rules, and keep the pool full until cancelled. Call it from a thread in the
         engine's namespace."""
-        for thread in (self.links, self._pool_thread, self.names, self.host):
+        for thread in (self.links, self._pool_thread, self.names, self.host, self._flows_thread):
             thread.start(self.uplink.open() if self.uplink else -1)
         try:
-            await self.links.call(self._open)
+            stale_flows = StaleFlows(self._flows_thread)
+            await self.links.call(partial(self._open, stale_flows))
             options = self.options
             if options.prepared:
                 await self.host.call(self.host_firewall.prepare)
@@ -148,6 +151,7 @@ class Kernel:
             async with trio.open_nursery() as nursery:
                 self.nursery = nursery
                 run_forever(nursery, "network-pool", self._pool.run)
+                run_forever(nursery, "network-flows", stale_flows.run)
                 if self.uplink is not None:
                     tried = trio.Event()
                     run_forever(nursery, "network-uplink", partial(self.uplink.run, self.names, tried))
@@ -159,11 +163,12 @@ class Kernel:
                 await self.links.call(self._close)
                 await self.host.call(self.host_firewall.close)
             self.host.stop()
+            self._flows_thread.stop()
             self._pool_thread.stop()
             self.names.stop()
             self.links.stop()
 
-    def _open(self) -> None:
+    def _open(self, stale_flows: StaleFlows) -> None:
         self.ipv6 = os.path.exists("/proc/sys/net/ipv6/conf/default")
         self.pool_sysctls = {**POOL_SYSCTLS, **(_DISABLE_IPV6 if self.ipv6 else {})}
         if self.uplink is not None:
@@ -174,7 +179,9 @@ class Kernel:
         self._deletions = LinkDeletions()
         options = self.options
         policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)
-        self._firewall = NftablesFirewall(policy, options.engine_id) if options.firewall else Disabled()
+        self._firewall = (
+            NftablesFirewall(policy, options.engine_id, stale_flows.port_changed) if options.firewall else Disabled()
+        )
         if options.firewall and self.uplink is None:  # A rootless engine's bridges are not in the host's namespace.
             self.host_firewall = HostFirewall(policy.families)
         self._monitor = Monitor(self.links.name)
