@@ -376,7 +376,10 @@ def _networking(
         NetworkingOptions(
             firewall=config.iptables,
             policy=Policy(
-                ipv6=config.ip6tables, direct_routing=config.allow_direct_routing, accepted_mark=accepted_mark(config)
+                ipv6=config.ip6tables,
+                direct_routing=config.allow_direct_routing,
+                accepted_mark=accepted_mark(config),
+                host_filters=config.filter_published_ports,
             ),
             forwarding=config.ip_forward,
             drops_strangers=not config.ip_forward_no_drop,

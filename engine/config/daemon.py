@@ -193,6 +193,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     ip_masq: bool = True
     icc: bool = True
     userland_proxy: bool = True
+    filter_published_ports: bool = False
     dns: tuple[str, ...] = ()
     dns_opts: tuple[str, ...] = ()
     dns_search: tuple[str, ...] = ()
@@ -262,6 +263,8 @@ def _validate_rootless(config: DaemonConfig) -> None:
         raise ConfigError("userns-remap is not supported by a rootless engine, which has a user namespace already")
     if config.rootless and not config.userland_proxy:
         raise ConfigError("a rootless engine cannot publish ports without userland-proxy")
+    if config.filter_published_ports and (config.allow_direct_routing or not config.userland_proxy):
+        raise ConfigError("filter-published-ports needs userland-proxy, and cannot be used with allow-direct-routing")
 
 
 def _validate_container_defaults(config: DaemonConfig) -> None:

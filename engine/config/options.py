@@ -222,6 +222,12 @@ OPTIONS: tuple[Option, ...] = (
     _have("ip-forward", Kind.BOOLEAN, "enable IP forwarding on the host"),
     _have("ip-masq", Kind.BOOLEAN, "masquerade the default bridge"),
     _have("icc", Kind.BOOLEAN, "containers of the default bridge may reach each other"),
+    _have(
+        "filter-published-ports",
+        Kind.BOOLEAN,
+        "the host's firewall decides who reaches a container's published port; not for a swarm's routing mesh",
+        in_file_only=True,
+    ),
     _have("userland-proxy", Kind.BOOLEAN, "published ports are reachable over loopback"),
     _have("dns", Kind.LIST, "name servers of containers"),
     _have("dns-opt", Kind.LIST, "resolver options of containers", key="dns-opts"),

@@ -6,6 +6,7 @@ import contextlib
 import socket
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -116,6 +117,23 @@ def test_ufw_and_the_chain_docker_user(site: Site) -> None:
     site.tear_down()
     rules = site.run("nft list ruleset").lower()
     assert ("ishmael" in rules, "docker" in rules, "ufw-before-forward" in rules) == (False, False, True)
+
+
+def test_published_ports_can_be_left_to_ufw(site: Site) -> None:
+    config = site.host.root / "daemon.json"
+    config.write_text('{"filter-published-ports": true}')
+    site.host.flags = ("--config-file", str(config))
+    site.run("ufw --force enable")
+    start(site)
+    site.host.wait_for(lambda: site.paths() == {**WORKING, "published": False})
+    assert connects(f"/run/netns/{site.host.name}", "127.0.0.1", 8080)
+    assert connects(site.namespace_of("other"), HOST_ADDRESS, 8080)
+    site.run("ufw allow 8080/tcp")
+    with standing_in(Path(site.outside).name):
+        connection = socket.create_connection((HOST_ADDRESS, 8080), timeout=30)
+    with connection:
+        connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert connection.recv(4) == b"HTTP"
 
 
 def test_firewalld(site: Site) -> None:

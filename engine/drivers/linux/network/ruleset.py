@@ -51,11 +51,13 @@ class BridgeRules(msgspec.Struct, frozen=True, kw_only=True):
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """Settings for all networks. ipv6: whether there are rules for it. direct_routing: every interface is trusted.
-    accepted_mark: (value, mask) of packets that reach any port of a container."""
+    accepted_mark: (value, mask) of packets that reach any port of a container. host_filters: packets of other hosts for
+    published ports are not DNATed, so they pass the host's input chains on their way to a relay."""
 
     ipv6: bool = True
     direct_routing: bool = False
     accepted_mark: tuple[int, int] | None = None
+    host_filters: bool = False
 
     @property
     def families(self) -> tuple[str, ...]:
@@ -126,14 +128,14 @@ add rule {family} {table} postrouting {ip} saddr @masqueraded {ip} saddr . oifna
 _RULES_IPV4 = """
 add rule ip {table} raw ip daddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
 add rule ip {table} raw ip saddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
-add rule ip {table} prerouting fib daddr type local jump publish
+add rule ip {table} prerouting {clients} fib daddr type local jump publish
 add rule ip {table} output fib daddr type local jump publish
 insert rule ip {table} postrouting ip saddr 127.0.0.0/8 oifname @bridges masquerade
 """
 
 # Link-local clients use the relay, because a container's replies could not be routed to them.
 _RULES_IPV6 = """
-add rule ip6 {table} prerouting ip6 saddr != fe80::/10 fib daddr type local jump publish
+add rule ip6 {table} prerouting {clients} ip6 saddr != fe80::/10 fib daddr type local jump publish
 add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type local jump publish
 """
 
@@ -141,9 +143,10 @@ add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type loc
 def base(policy: Policy) -> str:
     """Return everything except elements, as one transaction. Sets, maps and their elements are kept; chains are
     rewritten."""
-    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE)
+    names = {"table": TABLE, "clients": "iifname @bridges" if policy.host_filters else ""}
+    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(**names)
     if policy.ipv6:
-        text += _family(policy, "ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(table=TABLE)
+        text += _family(policy, "ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(**names)
     return text
 
 

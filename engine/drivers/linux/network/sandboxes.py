@@ -287,7 +287,7 @@ class LinuxSandboxes:
 
     def _is_relayed(self, join: Join, port: PublishedPort) -> bool:
         options = self._kernel.options
-        has_dnat = options.firewall and self._kernel.uplink is None
+        has_dnat = options.firewall and self._kernel.uplink is None and not options.policy.host_filters
         return options.relays and not join.network.internal and (not has_dnat or needs_relay(join, port))
 
     def _let_go(self, container_id: ContainerID, join: Join) -> None:
