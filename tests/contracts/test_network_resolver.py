@@ -275,6 +275,33 @@ async def test_sockets_inside_a_container_are_used_again_from_new_ports(site: Si
     assert len(ports) > 40
 
 
+async def test_the_resolver_has_no_privileges_and_no_files(site: Site, tmp_path: Path) -> None:
+    (pid,) = resolvers(tmp_path)
+    process = Path(f"/proc/{pid}")
+    status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
+    assert status["Uid"].split() == status["Gid"].split() == ["65534"] * 4
+    assert {int(status[name], 16) for name in ("CapPrm", "CapEff", "CapBnd", "CapAmb")} == {0}
+    assert (int(status["NoNewPrivs"]), int(status["Seccomp"]), status["NSpid"].split()[-1]) == (1, 2, "1")
+    assert list((process / "root").iterdir()) == []
+    assert not [fd for fd in (process / "fd").iterdir() if os.readlink(fd).startswith("net:")]
+    assert "ishmael-sandbox-resolver" in (process / "cgroup").read_text()
+
+
+async def test_a_link_local_upstream_is_reached_through_its_interface(site: Site) -> None:
+    await trio.run_process(["ip", "address", "add", "fe80::53/64", "dev", "uplink", "nodad"])
+    with trio.socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as server:
+        await server.bind(("::", 53))
+
+        async def reply() -> None:
+            packet, client = await server.recvfrom(512)
+            await server.sendto(dnslib.DNSRecord.parse(packet).reply().pack(), client)
+
+        site.world.nursery.start_soon(reply)
+        container = site.container
+        await site.world.networking.resolver.serve(container.container_id, container.netns_fd, (), ["fe80::53%uplink"])
+        assert (await site.ask("example.com")).header.rcode == dnslib.RCODE.NOERROR
+
+
 async def test_no_query_is_lost_while_a_killed_resolver_is_replaced(site: Site, tmp_path: Path) -> None:
     (killed,) = resolvers(tmp_path)
     os.kill(killed, signal.SIGKILL)
@@ -308,10 +335,15 @@ async def test_the_process_runs_only_while_needed_and_is_replaced_if_it_hangs(
     assert resolvers(tmp_path) == []
     await port.serve(site.container.container_id, site.container.netns_fd, [spec.network_id], [])
     await site.ask("web")
-    os.kill(*resolvers(tmp_path), signal.SIGSTOP)
+    (pid,) = resolvers(tmp_path)
+    cgroup = next(
+        name for name in Path(f"/proc/{pid}/cgroup").read_text().replace("/", " ").split() if "resolver" in name
+    )
+    os.kill(pid, signal.SIGSTOP)
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
     await port.stop_serving(site.container.container_id)
     await until(lambda: not resolvers(tmp_path))
+    await until(lambda: not [*Path("/sys/fs/cgroup").glob(cgroup), *Path("/sys/fs/cgroup").glob(f"*/{cgroup}")])
 
 
 async def test_another_version_replaces_the_resolver_without_losing_a_query(

@@ -96,7 +96,7 @@ class Forwarder:
                 family = socket.AF_INET6 if ":" in upstream else socket.AF_INET
                 client = stack.enter_context(trio.socket.socket(family, kind))
             # Resolved here, because trio would start a thread for an address that it cannot parse.
-            *_, address = socket.getaddrinfo(upstream, _PORT, client.family, flags=socket.AI_NUMERICHOST)[0]
+            *_, address = socket.getaddrinfo(upstream, _PORT, client.family, kind, flags=socket.AI_NUMERICHOST)[0]
             await client.connect(address)
             yield client
 

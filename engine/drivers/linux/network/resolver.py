@@ -109,7 +109,7 @@ class LinuxResolver:
                 netns_inode=os.fstat(netns_fd).st_ino,
                 networks={network_id: self._kernel.network_names.get(network_id, "") for network_id in networks},
                 links=links,
-                upstreams=tuple(upstreams[:_UPSTREAMS_MAX]),
+                upstreams=tuple(map(_with_numeric_zone, upstreams[:_UPSTREAMS_MAX])),
                 inside=inside,
             )
             sandbox = self._sandboxes.get(container_id)
@@ -213,7 +213,7 @@ class LinuxResolver:
         """Start a resolver if there is none, and return after ending it because it is idle or of another version."""
         process = self._process
         if process is None:
-            process = self._process = await resolver_process.start(self._exec_root, self._kernel.options.engine_version)
+            process = self._process = resolver_process.start(self._exec_root, self._kernel.options.engine_version)
             await self._send_everything()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(process.outbox.run, name="resolver-outbox")
@@ -252,6 +252,7 @@ class LinuxResolver:
         process, self._process = self._process, None
         if process is not None:
             await process.kill()
+        resolver_process.clean_up(self._exec_root)
 
     def _detach(self) -> None:
         process, self._process = self._process, None
@@ -304,6 +305,15 @@ class LinuxResolver:
         """Without a process nothing is sent, because the next one is told everything."""
         if self._process is not None:
             self._process.outbox.put(key, request, fds)
+
+
+def _with_numeric_zone(upstream: str) -> str:
+    """Turn `fe80::1%eth0` into `fe80::1%2`, because the resolver may not look up interfaces."""
+    address, _, zone = upstream.partition("%")
+    try:
+        return f"{address}%{socket.if_nametoindex(zone)}" if zone else upstream
+    except OSError:
+        return upstream
 
 
 def _open_upstream_sockets(upstreams: Sequence[str], stack: contextlib.ExitStack) -> list[int]:

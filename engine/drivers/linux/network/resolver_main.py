@@ -1,8 +1,8 @@
 """The resolver process: answers the DNS queries of containers, with or without an engine.
 
-It inherits a connection to the engine that started it, and a bound socket on which later engines connect. It opens
-nothing inside a container's namespace: the engine passes it sockets. It exits when it has neither an engine nor a
-sandbox to serve.
+It inherits a connection to the engine that started it, and a bound socket on which later engines connect. It gives up
+its privileges before it reads a query, so the engine passes it the sockets of containers. It exits when it has neither
+an engine nor a sandbox to serve.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ from __future__ import annotations
 import contextlib
 import encodings.idna  # noqa: F401 - dnslib needs this codec, and nothing can be imported after the confinement
 import logging
+import os
 import resource
+import signal
 import socket
 import sys
+from pathlib import Path
 from typing import assert_never
 
 import msgspec
@@ -20,6 +23,9 @@ import trio
 
 from engine.drivers.linux.network import resolver_protocol as protocol
 from engine.drivers.linux.network.dns_server import DnsServer
+from engine.drivers.linux.sandbox.cgroups import Cgroup
+from engine.drivers.linux.sandbox.confine import confine
+from engine.drivers.linux.sandbox.root import enter_empty_root
 
 
 class Resolver:
@@ -114,18 +120,32 @@ async def _serve(listener: socket.socket, channel: socket.socket, version: str) 
             await Resolver(listener, nursery, version).run(channel)
 
 
-def main() -> None:
-    """Run with the arguments LISTENER_FD CHANNEL_FD ENGINE_VERSION SOCKET_PATH.
-
-    The path only tells an administrator to which engine the process belongs.
-    """
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    listener, channel = (socket.socket(fileno=int(argument)) for argument in sys.argv[1:3])
+def _enter_sandbox(settings: protocol.Settings) -> None:
+    cgroup = Cgroup(settings.hierarchies, settings.cgroup)
+    cgroup.remove()
+    with contextlib.suppress(FileExistsError):  # A retired resolver is still in it.
+        cgroup.create(settings.memory_bytes, settings.processes)
+    cgroup.join()
     _, open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (protocol.LOG_BYTES_MAX, protocol.LOG_BYTES_MAX))
+    enter_empty_root((), with_descriptors=False)
+    confine(settings.confinement, ())
+
+
+def main() -> None:
+    """Run the resolver. Its only argument, the path of its socket, shows an administrator whose it is."""
+    with sys.stdin:
+        settings = msgspec.json.decode(sys.stdin.read(), type=protocol.Settings)
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    Path("/proc/self/comm").write_text("ishmael-dns")
+    # Process 1 of a PID namespace would ignore the signal.
+    signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+    listener, channel = socket.socket(fileno=settings.listener_fd), socket.socket(fileno=settings.channel_fd)
     listener.setblocking(False)
     listener.listen()  # Here and not in the engine, because SO_PEERCRED names the process that has called `listen`.
-    trio.run(_serve, listener, channel, sys.argv[3])
+    _enter_sandbox(settings)
+    trio.run(_serve, listener, channel, settings.version)
 
 
 if __name__ == "__main__":

@@ -3,23 +3,40 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import signal
 import socket
 import struct
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.linux.network import resolver_protocol as protocol
+from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.linux.sandbox.cgroups import PREFIX, Cgroup
+from engine.drivers.linux.sandbox.launcher import cgroup_hierarchies, import_path
+from engine.drivers.linux.sandbox.policy import Policy
 
 REPLY_TIMEOUT_S = 30.0
 """A resolver that needs longer is considered hung."""
 CONNECTION_ERRORS = (OSError, EOFError, msgspec.DecodeError, trio.TooSlowError)
+POLICY = Policy(
+    syscalls=frozenset({"accept4", "epoll_create1", "epoll_ctl", "epoll_pwait", "epoll_wait", "socketpair"}),
+    socket_families=(socket.AF_INET, socket.AF_INET6),
+    tcp_ports=(53,),
+    heap_bytes=512 << 20,
+    memory_bytes=1 << 30,
+    processes=8,
+)
+_NOBODY = (65534, 65534)
+_ALL_IDS = ["0", "0", "4294967295"]
 _MAIN = "engine.drivers.linux.network.resolver_main"
 _CREDENTIALS = struct.Struct("3i")
 
@@ -113,7 +130,7 @@ def connect(exec_root: Path) -> ResolverProcess | None:
         return None
 
 
-async def start(exec_root: Path, version: str) -> ResolverProcess:
+def start(exec_root: Path, version: str) -> ResolverProcess:
     """Start a resolver. Requests can be sent at once; they wait in the socket until it is ready.
 
     Raises:
@@ -126,11 +143,29 @@ async def start(exec_root: Path, version: str) -> ResolverProcess:
         with child_channel, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             os.fchmod(listener.fileno(), 0o600)  # `bind` creates the file with this mode.
             listener.bind(str(path))
-            child = _spawn(exec_root, (listener.fileno(), child_channel.fileno()), version)
+            settings = protocol.Settings(
+                listener_fd=listener.fileno(),
+                channel_fd=child_channel.fileno(),
+                version=version,
+                confinement=replace(POLICY, user=_NOBODY if _is_real_root() else None).encode(),
+                hierarchies=cgroup_hierarchies(),
+                cgroup=_cgroup_name(exec_root),
+                memory_bytes=POLICY.memory_bytes,
+                processes=POLICY.processes,
+            )
+            with ThreadPoolExecutor(1) as thread:
+                child = thread.submit(_spawn, exec_root, settings).result()
         return ResolverProcess(channel, child.pid, child)
     except BaseException:
         channel.close()
         raise
+
+
+def clean_up(exec_root: Path) -> None:
+    """Remove the socket and the cgroup of a resolver that has ended. It has no right to do that itself."""
+    if _socket_path(exec_root).exists():
+        Cgroup(cgroup_hierarchies(), _cgroup_name(exec_root)).remove()
+        _socket_path(exec_root).unlink()
 
 
 def log_path(exec_root: Path) -> Path:
@@ -141,16 +176,30 @@ def _socket_path(exec_root: Path) -> Path:
     return exec_root / "resolver.sock"
 
 
-def _spawn(exec_root: Path, fds: tuple[int, int], version: str) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-I", "-m", _MAIN, *map(str, fds), version, str(_socket_path(exec_root))]
-    with log_path(exec_root).open("ab") as log:
+def _cgroup_name(exec_root: Path) -> str:
+    return f"{PREFIX}resolver-{hashlib.sha256(bytes(exec_root)).hexdigest()[:12]}"
+
+
+def _is_real_root() -> bool:
+    """In a user namespace the resolver keeps its user, so that an engine in a later namespace can still end it."""
+    return Path("/proc/self/uid_map").read_text().split() == _ALL_IDS
+
+
+def _spawn(exec_root: Path, settings: protocol.Settings) -> subprocess.Popen[bytes]:
+    """Start the resolver in a PID namespace of its own. The calling thread can start nothing else afterwards."""
+    with log_path(exec_root).open("ab") as log, open(os.memfd_create("settings"), "wb") as settings_file:
+        if log.tell() > protocol.LOG_BYTES_MAX // 2:
+            log.truncate(0)
+        settings_file.write(msgspec.json.encode(settings))
+        settings_file.seek(0)
+        kernel.unshare(kernel.CLONE_NEWPID)
         return subprocess.Popen(
-            command,
-            pass_fds=fds,
-            stdin=subprocess.DEVNULL,
+            [sys.executable, "-P", "-S", "-m", _MAIN, _socket_path(exec_root)],
+            pass_fds=(settings.listener_fd, settings.channel_fd),
+            stdin=settings_file,
             stdout=log,
             stderr=log,
-            env={},
+            env={"PYTHONPATH": import_path()},
             cwd="/",
             start_new_session=True,
         )

@@ -18,13 +18,34 @@ import msgspec
 import trio
 
 from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.drivers.linux.sandbox.cgroups import Hierarchies
+from engine.drivers.linux.sandbox.protocol import Confinement
 from engine.drivers.ports.network import NameRecord, OwnNames
 
+LOG_BYTES_MAX = 1 << 20
 _PACKET_BYTES_MAX = 32768
 _DESCRIPTORS_MAX = 253
 """The kernel's SCM_MAX_FD."""
 _IN_MEMORY_FILE = b"\xc1"
 """The packet for a message in a memory file, which is the last descriptor. MessagePack never uses this byte."""
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """What a new resolver reads from its standard input, as JSON.
+
+    Attributes:
+        listener_fd: A bound socket on which later engines connect.
+        channel_fd: The connection to the engine that starts it.
+    """
+
+    listener_fd: int
+    channel_fd: int
+    version: str
+    confinement: Confinement
+    hierarchies: Hierarchies
+    cgroup: str
+    memory_bytes: int
+    processes: int
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, tag=True):

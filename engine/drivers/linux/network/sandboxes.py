@@ -47,7 +47,6 @@ from engine.drivers.ports.network import Join
 from engine.drivers.ports.runtime import ConfirmPid
 from engine.errors import Fault, PortError
 
-
 _ABANDONED_MAX = 4096
 
 

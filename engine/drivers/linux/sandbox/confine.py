@@ -29,7 +29,7 @@ def confine(confinement: Confinement, mounts: Sequence[Mount]) -> None:
     _lower_limit(resource.RLIMIT_DATA, confinement["heap_bytes"])
     _lower_limit(resource.RLIMIT_CORE, 0)
     kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
-    landlock.restrict(mounts, has_network=confinement["has_network"])
+    landlock.restrict(mounts, has_network=confinement["has_network"], tcp_ports=confinement["tcp_ports"])
     capabilities = confinement["capabilities"] & kernel.permitted_capabilities()
     _limit_bounding_set(capabilities)
     if confinement["user"] is not None:

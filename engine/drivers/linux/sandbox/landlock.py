@@ -15,7 +15,7 @@ from engine.drivers.linux.sandbox.protocol import Mount
 
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _ASK_VERSION = 1
-_RULE_PATH_BENEATH = 1
+_RULE_PATH_BENEATH, _RULE_NET_PORT = 1, 2
 
 _EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR, _TRUNCATE, _IOCTL_DEV = 1, 1 << 1, 1 << 2, 1 << 3, 1 << 14, 1 << 15
 _FILE_RIGHTS = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE | _IOCTL_DEV
@@ -36,13 +36,13 @@ def version() -> int:
         return 0
 
 
-def restrict(mounts: Sequence[Mount], *, has_network: bool) -> None:
+def restrict(mounts: Sequence[Mount], *, has_network: bool, tcp_ports: Sequence[int] = ()) -> None:
     """Allow this thread and its children only the targets of `mounts`. Does nothing if the kernel lacks Landlock."""
     supported = version()
     if supported < 2:
         return
     all_rights = _RIGHTS_BY_VERSION[min(supported, 5)]
-    network_rights = (_BIND_TCP if has_network else _BIND_TCP | _CONNECT_TCP) if supported >= 4 else 0
+    network_rights = (_BIND_TCP if has_network and not tcp_ports else _BIND_TCP | _CONNECT_TCP) if supported >= 4 else 0
     scopes = _ABSTRACT_SOCKETS_AND_SIGNALS if supported >= 6 else 0
     attributes = struct.pack("3Q", all_rights, network_rights, scopes)
     ruleset = _syscall(_CREATE_RULESET, attributes, len(attributes), 0)
@@ -50,6 +50,8 @@ def restrict(mounts: Sequence[Mount], *, has_network: bool) -> None:
         for mount in mounts:
             rights = all_rights & ~_EXECUTE if mount.get("writable") else _READ_FILE | _READ_DIR
             _allow(ruleset, mount["target"], rights | (_EXECUTE if mount.get("executable") else 0))
+        for port in tcp_ports if network_rights else ():
+            _syscall(_ADD_RULE, ruleset, _RULE_NET_PORT, struct.pack("2Q", _CONNECT_TCP, port), 0)
         _syscall(_RESTRICT_SELF, ruleset, 0)
     finally:
         os.close(ruleset)

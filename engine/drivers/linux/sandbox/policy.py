@@ -80,6 +80,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
         syscalls: Allowed in addition to BASIC_CALLS. All others fail with ENOSYS.
         may_fork: Whether it may create processes. Threads are always allowed.
         socket_families: The kinds of sockets that it may create. With any, it stays in the engine's network namespace.
+        tcp_ports: If there are any, it may connect only to these TCP ports. Enforced since Linux 6.7.
         user: uid and gid to change to, or None to stay the engine's user.
         heap_bytes: RLIMIT_DATA of each process.
         memory_bytes: The limit of the cgroup, which also counts the page cache and files in a tmpfs. The default is
@@ -91,6 +92,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     syscalls: frozenset[str] = frozenset()
     may_fork: bool = False
     socket_families: tuple[int, ...] = ()
+    tcp_ports: tuple[int, ...] = ()
     user: tuple[int, int] | None = None
     heap_bytes: int = _HEAP_BYTES
     memory_bytes: int = _HEAP_BYTES + _HOST_MEMORY_BYTES // 4
@@ -103,6 +105,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
             "seccomp": _seccomp_program(self.syscalls, self.may_fork, self.socket_families),
             "heap_bytes": self.heap_bytes,
             "has_network": bool(self.socket_families),
+            "tcp_ports": self.tcp_ports,
             "user": self.user,
         }
 

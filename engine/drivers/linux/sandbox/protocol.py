@@ -66,6 +66,7 @@ class Confinement(TypedDict):
     seccomp: str
     heap_bytes: int
     has_network: bool
+    tcp_ports: tuple[int, ...]
     user: tuple[int, int] | None
 
 
