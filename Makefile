@@ -28,6 +28,13 @@ test-lowest: setup tools
 	  --config-settings editable_mode=compat
 	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile $(TESTS)
 
+# The tests of the CLI, Compose and buildx with the `docker`, `docker-compose` and `docker-buildx` on PATH, in place of the
+# distribution's older ones. conda-forge has current ones: docker-cli, docker-compose and docker-buildx.
+CLIENT_TESTS := $(wildcard $(addprefix tests/compat/test_,build*.py cli*.py compose*.py hostile_builds.py))
+.PHONY: test-newest-clients
+test-newest-clients: setup tools
+	ISHMAEL_CLIENTS_ON_PATH=1 $(BIN)/python -m pytest -n 3 --dist loadfile $(CLIENT_TESTS)
+
 # The tests that need no root.
 .PHONY: quick
 quick: setup

@@ -113,3 +113,31 @@ def test_a_download_with_a_checksum_is_kept(engine: Engine, server: str, tmp_pat
     engine.cli("build", str(tmp_path))
     engine.post("/build/prune?all=1")
     assert "404" in engine.cli("build", str(tmp_path), check=False).stderr
+
+
+POLICY = """package docker
+default allow := false
+allow if input.local
+allow if input.image.env[_] == "PATH=/bin"
+allow if input.git.tagName == "v1"
+allow if input.http.checksum == "sha256:%s"
+decision := {"allow": allow}
+"""
+
+
+def test_the_policy_of_a_new_buildx_is_obeyed(engine: Engine, server: str, tmp_path: Path) -> None:
+    if "--policy" not in engine.out("buildx", "build", "--help"):
+        pytest.skip("needs buildx 0.31 or later: make test-newest-clients")
+    work = write(tmp_path / "work", {"good": "good", "bad": "bad"})
+    git(work, "init", "-q", "-b", "main")
+    git(work, "add", "-A")
+    git(work, "commit", "-q", "-m", "x")
+    git(work, "tag", "-a", "-m", "first", "v1")
+    git(work, "update-server-info")
+    write(tmp_path, {"context/Dockerfile.rego": POLICY % hashlib.sha256(b"good").hexdigest()})
+    for source, is_allowed in (("good", True), ("bad", False), (".git#v1", True), (".git#main", False)):
+        write(tmp_path, {"context/Dockerfile": f"FROM busybox\nADD {server}/work/{source} /added\n"})
+        done = engine.cli("build", str(tmp_path / "context"), check=False)
+        assert (done.returncode == 0, "not allowed by policy" in done.stderr) == (is_allowed, not is_allowed), (
+            done.stderr
+        )

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import Engine
+from tests.support.registry import find_plugins
 
 PLUGINS = Path(__file__).parents[2] / ".tools" / "usr" / "libexec" / "docker" / "cli-plugins"
 
@@ -16,9 +17,9 @@ def install_buildx(engine: Engine) -> None:
     """Install the plugins for the engine's CLI; skips the test if there is no buildx."""
     plugins = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
     plugins.mkdir(exist_ok=True)
-    for plugin in PLUGINS.glob("docker-*"):
-        if not (plugins / plugin.name).exists():
-            (plugins / plugin.name).symlink_to(plugin)
+    for name, path in find_plugins().items():
+        if not (plugins / name).exists():
+            (plugins / name).symlink_to(path)
     if engine.cli("buildx", "version", check=False).returncode:
         pytest.skip("no docker buildx: run scripts/fetch-tools.sh")
 

@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from tests.support.engine import Engine
-from tests.support.registry import tool
+from tests.support.registry import find_plugins, tool
 
-PLUGIN = Path(__file__).parents[2] / ".tools" / "usr" / "libexec" / "docker" / "cli-plugins" / "docker-compose"
 TIMEOUT_S = 120.0
 CLEAR_LINE = "\x1b[2K"
 """Compose writes it before log lines, with any value of `--ansi`."""
@@ -24,9 +23,10 @@ CLEAR_LINE = "\x1b[2K"
 def install_plugin(engine: Engine) -> None:
     """Install the plugin for the engine's CLI; skips the test if there is none."""
     plugins = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
-    if PLUGIN.exists() and not (plugins / PLUGIN.name).exists():
-        plugins.mkdir(exist_ok=True)
-        (plugins / PLUGIN.name).symlink_to(PLUGIN)
+    plugins.mkdir(exist_ok=True)
+    for name, path in find_plugins().items():  # newer versions of Compose build with buildx
+        if not (plugins / name).exists():
+            (plugins / name).symlink_to(path)
     if engine.cli("compose", "version", check=False).returncode:
         pytest.skip("no docker compose: run scripts/fetch-tools.sh")
 

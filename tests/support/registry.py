@@ -22,6 +22,15 @@ from tests.support.images import TestImage, digest
 TOOLS = Path(__file__).parents[2] / ".tools" / "usr" / "bin"
 FETCHED_CLI = TOOLS.parents[1] / "cli" / "usr" / "bin" / "docker"
 """Exists only if the CLI on PATH is missing or not of the version that the tests are written for."""
+USES_CLIENTS_ON_PATH = bool(os.environ.get("ISHMAEL_CLIENTS_ON_PATH"))
+"""Set by `make test-newest-clients`."""
+
+
+def find_plugins() -> dict[str, Path]:
+    """Return the CLI's plugins to install, by file name. If one is missing, the CLI looks in its own folders."""
+    if USES_CLIENTS_ON_PATH:
+        return {name: Path(path) for name in ("docker-buildx", "docker-compose") if (path := shutil.which(name))}
+    return {path.name: path for path in (TOOLS.parent / "libexec/docker/cli-plugins").glob("docker-*")}
 
 
 def find_tool(name: str) -> str | None:
@@ -31,7 +40,7 @@ def find_tool(name: str) -> str | None:
     Docker the machine has installed.
     """
     if name == "docker":  # the one in TOOLS is old_cli()
-        return shutil.which(FETCHED_CLI) or shutil.which(name)
+        return str(FETCHED_CLI) if FETCHED_CLI.exists() and not USES_CLIENTS_ON_PATH else shutil.which(name)
     return shutil.which(name, path=TOOLS) or shutil.which(name)
 
 

@@ -37,11 +37,15 @@ class Checkout(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Commit(msgspec.Struct, frozen=True, kw_only=True):
-    """id: hexadecimal. time_s: of its committer. text: git's object."""
+    """id: hexadecimal. time_s: of its committer. text: git's object. reference: the full name by which it was found.
+    tag_id, tag_text: of that name's tag object, if it is an annotated tag."""
 
     id: str
     time_s: int
     text: str
+    reference: str = ""
+    tag_id: str = ""
+    tag_text: str = ""
 
 
 class Repositories(Protocol):

@@ -36,15 +36,16 @@ from engine.http2 import grpc
 from engine.http2.grpc import Call, Status
 from engine.reactors.build.cache_transfers import CacheTransfers
 from engine.reactors.build.gateway import run_frontend
+from engine.reactors.build.policy_sessions import check_meta_request, remote_meta
 from engine.reactors.build.progress import Warned
 from engine.reactors.build.requests import read_graph, read_request
 from engine.reactors.build.results import Build, Once, together
 from engine.reactors.build.service import Builds
 from engine.reactors.build.sessions import bare_id, check_named, is_named
 from engine.reactors.build.solver import Failed
-from engine.reactors.build.sources import IMAGE, LAYOUT, layout_of
+from engine.reactors.build.sources import IMAGE, LAYOUT, REMOTE, layout_of
 from engine.reactors.build.statuses import status_of_failure
-from engine.rpc.messages import encode, sorted_dict, timestamp, to_message, to_value
+from engine.rpc.messages import encode, sorted_dict, to_message, to_value
 from engine.rpc.proto import buildkit_pb2 as pb
 from engine.rpc.proto import llb_pb2
 
@@ -77,7 +78,7 @@ GRAPH_CAPABILITIES = (
     "exporter.sourcedateepoch source.ocilayout source.buildop.llbfilename source.local.differ source.policy "
     "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "
     "source.git.checksum source.git.skipsubmodules source.git.mtime source.http.auth source.http.header "
-    "exec.meta.removemountstubs.recursive gc.freespacefilter cache.gha cache.s3"
+    "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3"
 ).split()
 """buildx drops a cache silently unless its type is named here. With `cache.s3` it passes on the engine's refusal.
 `soruce` is BuildKit's spelling."""
@@ -260,12 +261,14 @@ class Bridge:
 
     async def _resolve_config(self, call: Call) -> bytes:
         asked = await read_request(call, pb.ResolveConfigRequest)
+        check_meta_request(pb.SourceMetaRequest(policies=asked.policies))
         layout = (asked.session, asked.store) if asked.store else None
         found = await self._image(asked.ref, _platform(asked), asked.mode, asked.name, layout)
         return encode(pb.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
 
     async def _resolve_source(self, call: Call) -> bytes:
         asked = await read_request(call, pb.SourceMetaRequest)
+        check_meta_request(asked)
         source = to_value(asked.source, Source)
         kind, _, name = source.identifier.partition("://")
         response = pb.SourceMetaResponse(source=asked.source)
@@ -273,12 +276,8 @@ class Bridge:
             found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
             response.source.identifier = f"{kind}://{found.reference}"
             response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
-        elif kind == "git":
-            pin = await self._builds.frontend.pin(self._build, source, asked.name)
-            response.git.CopyFrom(pb.GitMeta(checksum=pin.digest.partition(":")[2], commit=pin.commit))
-        elif kind in ("http", "https"):
-            pin = await self._builds.frontend.pin(self._build, source, asked.name)
-            response.http.CopyFrom(pb.HttpMeta(checksum=pin.digest, modified=timestamp(pin.changed_at)))
+        elif kind in REMOTE:
+            response = remote_meta(source, await self._builds.frontend.pin(self._build, source, asked.name))
         return encode(response)
 
     async def _image(

@@ -167,6 +167,7 @@ class Control:
             entitlements=entitlements_of(tuple(request.entitlements), self._builds.config),
             platform=self._builds.host,
             policy=tuple(to_value(rule, PolicyRule) for rule in request.policy.rules),
+            policy_session=request.policy_session,
         )
         begun = self._builds.begun(
             settings,

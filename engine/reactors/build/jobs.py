@@ -54,8 +54,8 @@ class Job:
     """Raises Rejected for a request that cannot be fulfilled, before anything is built."""
 
     def __init__(self, builds: Builds, request: pb.SolveRequest) -> None:
-        if request.policy_session or request.proxy_network:
-            raise Rejected(Reason.NOT_IMPLEMENTED, "policies that the client evaluates are not supported")
+        if request.proxy_network:
+            raise Rejected(Reason.NOT_IMPLEMENTED, "policies for the network traffic of steps are not supported")
         self._builds = builds
         self._request = request
         self._options = sorted_dict(request.frontend_attributes)

@@ -45,7 +45,7 @@ class RemoteSources:
 
     # -- URLs ----------------------------------------------------------------------------------------------------------
 
-    async def fetch_url(self, build: Build, _name: str, vertex: Vertex) -> Result:
+    async def fetch_url(self, build: Build, vertex: Vertex) -> tuple[Result, Pin]:
         """Return a tree with one file. Raises PortError, also if the content does not match `--checksum`."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
@@ -59,8 +59,8 @@ class RemoteSources:
         if expected and file.digest != expected:
             words = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
             raise PortError("download", words, fault=Fault.INVALID)
-        build.pins[vertex.digest] = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at)
-        return Result(outputs=((file.part,),))
+        pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at)
+        return Result(outputs=((file.part,),)), pin
 
     async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> KeptSource:
         key = digest_of(repr((source, headers)).encode())
@@ -107,11 +107,11 @@ class RemoteSources:
 
     # -- git -----------------------------------------------------------------------------------------------------------
 
-    async def check_out(self, build: Build, name: str, vertex: Vertex) -> Result:
+    async def check_out(self, build: Build, vertex: Vertex) -> tuple[Result, Pin]:
         """Return a repository's files, or those in one of its folders (`#reference:folder`)."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        attributes = source.attributes
+        name, attributes = source.identifier.removeprefix("git://"), source.attributes
         if attributes.get("git.knownsshhosts") or attributes.get("git.bundle"):
             raise Rejected(Reason.NOT_IMPLEMENTED, "known hosts and bundles of git sources are not supported")
         reference, _, folder = name.partition("#")[2].partition(":")
@@ -130,10 +130,8 @@ class RemoteSources:
             async with self._trees.filling(part) as directory:
                 commit = await self._repositories.check_out(repository, wanted, directory)
         digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
-        build.pins[vertex.digest] = Pin(
-            vertex=vertex, digest=digest, changed_at=commit.time_s * NS, commit=commit.text.encode()
-        )
-        return await self._folder(build, part, folder) if folder.strip("/") else Result(outputs=((part,),))
+        pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * NS, commit=commit)
+        return await self._folder(build, part, folder) if folder.strip("/") else Result(outputs=((part,),)), pin
 
     async def _folder(self, build: Build, part: str, folder: str) -> Result:
         inner = build.temporary_part(self._entropy.hex_id())

@@ -24,6 +24,7 @@ from engine.build.source_policy import PolicyRule
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
+from engine.drivers.ports.repositories import Commit
 from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
 from engine.reactors.build.progress import Output, Progress, Transferred, VertexShown
@@ -82,12 +83,12 @@ class Imported(msgspec.Struct, frozen=True, kw_only=True):
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True):
     """What a source was when it was fetched. digest: `algorithm:hex`, "" for files of the client. changed_at: ns, 0 if
-    unknown. commit: git's object."""
+    unknown. commit: of a repository."""
 
     vertex: Vertex
     digest: str = ""
     changed_at: int = 0
-    commit: bytes = b""
+    commit: Commit | None = None
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,6 +104,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     credentials: Mapping[str, Credentials] = {}
     platform: Platform = Platform()
     policy: tuple[PolicyRule, ...] = ()
+    policy_session: str = ""
+    """The session whose client decides about each source, or ""."""
 
 
 class Shown:
@@ -162,7 +165,7 @@ class Build:
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
         self.resolved: dict[tuple[str, ImagePlatform], tuple[ImageID, str]] = {}
-        """The image and the digest that a registry gave for a name and a platform, the same for all stages."""
+        """The image and the digest for a name and a platform, the same for all stages."""
         self.vertices: dict[Digest, Once[Result]] = {}
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""
@@ -192,6 +195,8 @@ class Build:
         """The held blobs of parts, by part and the limit of its times."""
         self.ran: set[Digest] = set()
         self.pins: dict[Digest, Pin] = {}
+        self.downloads: dict[Digest, tuple[Result, Pin]] = {}
+        """Repositories and URLs by the digest of their source: a build uses what its policy has seen."""
         self.solved: dict[Digest, Solved] = {}
         self.images: list[ImageID] = []
         self.frontend = ""

@@ -34,7 +34,7 @@ from engine.reactors.build.remote import RemoteSources
 from engine.reactors.build.results import Build, Settings
 from engine.reactors.build.sessions import Sessions
 from engine.reactors.build.solver import Solver
-from engine.reactors.build.sources import LOCAL, Sources
+from engine.reactors.build.sources import Sources
 from engine.reactors.build.steps import Steps
 from engine.reactors.build.stores import Content
 from engine.reactors.images.service import Images
@@ -75,13 +75,7 @@ class Builds:
         remote = RemoteSources(
             trees, self.sessions, context.ports.registry, context.ports.repositories, context.entropy
         )
-        fetchers = {
-            LOCAL: self.sessions.receive,
-            "http": remote.fetch_url,
-            "https": remote.fetch_url,
-            "git": remote.check_out,
-        }
-        self.sources = Sources(context, images, self.content, self.sessions, fetchers)
+        self.sources = Sources(context, images, self.content, self.sessions, remote)
         self.exporters = Exporters(context, self.content, images.additions)
         self._steps = Steps(trees, self.processes, self.sessions)
         self.solver = Solver(context, trees, self.sources, self._steps, processes, nursery, parallel)

@@ -5,7 +5,7 @@ The key of a source depends only on its contents: an image's layers, or files.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -17,34 +17,38 @@ from engine.aggregates.values.manifest import Manifest, choose, parse_image_conf
 from engine.aggregates.values.platform import Platform
 from engine.aggregates.values.reference import Reference
 from engine.aggregates.values.reference import parse as parse_reference
-from engine.build import source_policy
 from engine.build.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.build.graph import Vertex
+from engine.build.graph import vertex as make_vertex
 from engine.build.keys import source_ingredients
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.build.operations import Platform as WirePlatform
+from engine.build.redaction import without_credentials
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
 from engine.errors import Fault, PortError
 from engine.planning.image_requests import PullRequest
 from engine.reactors.base import ReactorContext
+from engine.reactors.build.policy_sessions import allowed_source, check_meta_request, remote_meta
+from engine.reactors.build.remote import RemoteSources
 from engine.reactors.build.results import Build, Imported, Pin, Result, Shown, together
 from engine.reactors.build.sessions import Sessions, listed
 from engine.reactors.build.stores import ClientStore, Content, read_document
 from engine.reactors.images.pull import check_config
 from engine.reactors.images.service import Images
+from engine.rpc.messages import to_value
+from engine.rpc.proto import buildkit_pb2 as pb
 
 _ID = regexp.compile(r"[0-9a-f]{6,64}")
 IMAGE, LAYOUT, LOCAL = "docker-image", "oci-layout", "local"
+REMOTE = ("git", "http", "https")
 INDEXES_MAX = 4
 """Inside each other, in an OCI layout."""
 SCRATCH = "docker.io/library/scratch:latest"
-Fetch = Callable[[Build, str, Vertex], Awaitable[Result]]
-"""Fetches the files of a source: (build, its name without the scheme, vertex)."""
 
 
 class Sources:
-    """fetchers: by scheme, except for images and contexts in the request."""
+    """Fetches the sources of builds, after their policies have allowed them."""
 
     def __init__(
         self,
@@ -52,20 +56,20 @@ class Sources:
         images: Images,
         content: Content,
         sessions: Sessions,
-        fetchers: Mapping[str, Fetch],
+        remote: RemoteSources,
     ) -> None:
         self._context = context
         self._images = images
         self._content = content
         self._trees = context.ports.build_trees
         self._sessions = sessions
-        self._fetchers = fetchers
+        self._remote = remote
 
     async def fetch(self, vertex: Vertex, build: Build) -> Result:
         """Return the tree of a source. Raises Rejected or PortError."""
         source = vertex.operation
         assert isinstance(source, Source), "the solver tells sources from steps"
-        source = source_policy.checked(source, build.settings.policy)
+        source = await self._allowed(source, vertex.platform, build)
         vertex = replace(vertex, operation=source)
         build.pins[vertex.digest] = Pin(vertex=vertex)
         kind, _, name = source.identifier.partition("://")
@@ -75,9 +79,45 @@ class Sources:
             return await self._from_layout(name, layout, build, vertex)
         if kind == LOCAL and name in build.contexts:
             return await self._from_request(build.contexts[name], source, build)
-        if kind in self._fetchers:
-            return await self._fetchers[kind](build, name, vertex)
+        if kind in REMOTE:
+            result, pin = await self._download(source, build)
+            build.pins[vertex.digest] = replace(pin, vertex=vertex)
+            return result
+        if kind == LOCAL:
+            return await self._sessions.receive(build, name, vertex)
         raise Rejected(Reason.NOT_IMPLEMENTED, f"sources of the kind {kind}:// are not supported")
+
+    async def _allowed(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:
+        return await allowed_source(self._sessions, build, source, platform, partial(self._describe, build))
+
+    async def _describe(self, build: Build, source: Source, request: pb.SourceMetaRequest) -> pb.SourceMetaResponse:
+        """Tell a policy what a source resolves to."""
+        check_meta_request(request)
+        kind, _, name = source.identifier.partition("://")
+        response = pb.SourceMetaResponse(source=request.source)
+        async with build.showing(f"resolve {without_credentials(source.identifier)}", self._context.clock) as shown:
+            if kind in REMOTE:
+                return remote_meta(source, (await self._download(source, build))[1])
+            if kind in (IMAGE, LAYOUT):
+                platform = to_value(request.platform, WirePlatform) if request.HasField("platform") else None
+                query = ImageQuery(
+                    reference=name,
+                    platform=platform or build.settings.platform,
+                    mode=request.mode,
+                    name=request.name,
+                    layout=layout_of(source),
+                )
+                image = await self._resolve(query, build, shown)
+                response.image.CopyFrom(pb.ImageMeta(digest=image.digest, config=image.config))
+        return response
+
+    async def _download(self, source: Source, build: Build) -> tuple[Result, Pin]:
+        """Fetch a repository or a URL, once in a build."""
+        vertex = make_vertex(source)
+        if vertex.digest not in build.downloads:
+            fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
+            build.downloads.setdefault(vertex.digest, await fetch(build, vertex))
+        return build.downloads[vertex.digest]
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
         """Return a context from the request, without the files that its `.dockerignore` excludes."""
@@ -148,8 +188,14 @@ class Sources:
         """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
         or PortError."""
         scheme = f"{LAYOUT if query.layout else IMAGE}://"
-        allowed = source_policy.checked(Source(identifier=scheme + query.reference), build.settings.policy)
-        name = allowed.identifier.removeprefix(scheme)
+        store = dict(zip(("oci.session", "oci.store"), query.layout or (), strict=False))
+        source = await self._allowed(
+            Source(identifier=scheme + query.reference, attributes=store), query.platform, build
+        )
+        return await self._resolve(replace(query, reference=source.identifier.removeprefix(scheme)), build, shown)
+
+    async def _resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
+        name = query.reference
         if query.layout is not None:
             *_, config = await self._in_layout(name, query.layout, build, query.platform)
             return ResolvedImage(reference=name, digest=parse_reference(name).digest, config=config)
@@ -176,9 +222,10 @@ class Sources:
         reference = parse_reference(name).with_default_tag()
         must_ask = (mode == "pull" or build.settings.pull) and not reference.digest
         if not must_ask and (state := self._local(name, platform)) is not None:
-            return state, _digest_in(state, reference)
-        current = await self._last_base(reference, build, platform, shown, must_ask)
-        state, digest = current or await self._pull(reference, build, platform, shown, must_ask)
+            digest = _digest_in(state, reference)
+        else:
+            current = await self._last_base(reference, build, platform, shown, must_ask)
+            state, digest = current or await self._pull(reference, build, platform, shown, must_ask)
         build.resolved[name, platform] = state.image_id, digest
         return state, digest
 

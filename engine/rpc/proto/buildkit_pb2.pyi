@@ -1618,6 +1618,7 @@ class ResolveConfigRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
+    POLICIES_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     mode: _builtins.str
     name: _builtins.str
@@ -1625,6 +1626,8 @@ class ResolveConfigRequest(_message.Message):
     store: _builtins.str
     @_builtins.property
     def platform(self) -> _llb_pb2.Platform: ...
+    @_builtins.property
+    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
@@ -1634,10 +1637,11 @@ class ResolveConfigRequest(_message.Message):
         name: _builtins.str = ...,
         session: _builtins.str = ...,
         store: _builtins.str = ...,
+        policies: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "name", b"name", "platform", b"platform", "ref", b"ref", "session", b"session", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "name", b"name", "platform", b"platform", "policies", b"policies", "ref", b"ref", "session", b"session", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1669,6 +1673,46 @@ class ResolveConfigResponse(_message.Message):
 Global___ResolveConfigResponse: _TypeAlias = ResolveConfigResponse  # noqa: Y015
 
 @_typing.final
+class ImageMetaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTESTATION_CHAIN_FIELD_NUMBER: _builtins.int
+    attestation_chain: _builtins.bool
+    def __init__(
+        self,
+        *,
+        attestation_chain: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attestation_chain", b"attestation_chain"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageMetaRequest: _TypeAlias = ImageMetaRequest  # noqa: Y015
+
+@_typing.final
+class HttpMetaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKSUM_REQUEST_FIELD_NUMBER: _builtins.int
+    checksum_request: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        checksum_request: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_checksum_request", b"_checksum_request", "checksum_request", b"checksum_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_checksum_request", b"_checksum_request", "checksum_request", b"checksum_request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__checksum_request: _TypeAlias = _typing.Literal["checksum_request"]  # noqa: Y015
+    _WhichOneofArgType__checksum_request: _TypeAlias = _typing.Literal["_checksum_request", b"_checksum_request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__checksum_request) -> _WhichOneofReturnType__checksum_request | None: ...
+
+Global___HttpMetaRequest: _TypeAlias = HttpMetaRequest  # noqa: Y015
+
+@_typing.final
 class SourceMetaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1676,12 +1720,21 @@ class SourceMetaRequest(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    POLICIES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
     @_builtins.property
     def source(self) -> _llb_pb2.Source: ...
     @_builtins.property
     def platform(self) -> _llb_pb2.Platform: ...
+    @_builtins.property
+    def image(self) -> Global___ImageMetaRequest: ...
+    @_builtins.property
+    def http(self) -> Global___HttpMetaRequest: ...
+    @_builtins.property
+    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
@@ -1689,10 +1742,13 @@ class SourceMetaRequest(_message.Message):
         platform: _llb_pb2.Platform | None = ...,
         name: _builtins.str = ...,
         mode: _builtins.str = ...,
+        image: Global___ImageMetaRequest | None = ...,
+        http: Global___HttpMetaRequest | None = ...,
+        policies: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "image", b"image", "platform", b"platform", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "name", b"name", "platform", b"platform", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "image", b"image", "mode", b"mode", "name", b"name", "platform", b"platform", "policies", b"policies", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1722,23 +1778,32 @@ Global___ImageMeta: _TypeAlias = ImageMeta  # noqa: Y015
 
 @_typing.final
 class GitMeta(_message.Message):
-    """commit: git's object."""
+    """checksum: of the annotated tag if there is one, else of the commit. commit, tag: git's objects."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CHECKSUM_FIELD_NUMBER: _builtins.int
+    REF_FIELD_NUMBER: _builtins.int
+    COMMIT_CHECKSUM_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     checksum: _builtins.str
+    ref: _builtins.str
+    commit_checksum: _builtins.str
     commit: _builtins.bytes
+    tag: _builtins.bytes
     def __init__(
         self,
         *,
         checksum: _builtins.str = ...,
+        ref: _builtins.str = ...,
+        commit_checksum: _builtins.str = ...,
         commit: _builtins.bytes = ...,
+        tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "commit", b"commit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "commit", b"commit", "commit_checksum", b"commit_checksum", "ref", b"ref", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2075,6 +2140,106 @@ class AgentRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AgentRequest: _TypeAlias = AgentRequest  # noqa: Y015
+
+@_typing.final
+class CheckPolicyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLATFORM_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def platform(self) -> _llb_pb2.Platform: ...
+    @_builtins.property
+    def source(self) -> Global___SourceMetaResponse: ...
+    def __init__(
+        self,
+        *,
+        platform: _llb_pb2.Platform | None = ...,
+        source: Global___SourceMetaResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckPolicyRequest: _TypeAlias = CheckPolicyRequest  # noqa: Y015
+
+@_typing.final
+class DenyMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    message: _builtins.str
+    def __init__(
+        self,
+        *,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DenyMessage: _TypeAlias = DenyMessage  # noqa: Y015
+
+@_typing.final
+class PolicyDecision(_message.Message):
+    """action: as in `PolicyRule`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    DENY_MESSAGES_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
+    action: _builtins.int
+    @_builtins.property
+    def deny_messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___DenyMessage]: ...
+    @_builtins.property
+    def update(self) -> _llb_pb2.Source: ...
+    def __init__(
+        self,
+        *,
+        action: _builtins.int = ...,
+        deny_messages: _abc.Iterable[Global___DenyMessage] | None = ...,
+        update: _llb_pb2.Source | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["update", b"update"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "deny_messages", b"deny_messages", "update", b"update"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyDecision: _TypeAlias = PolicyDecision  # noqa: Y015
+
+@_typing.final
+class CheckPolicyResponse(_message.Message):
+    """request: what the client must know before it can decide."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DECISION_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def decision(self) -> Global___PolicyDecision: ...
+    @_builtins.property
+    def request(self) -> Global___SourceMetaRequest: ...
+    def __init__(
+        self,
+        *,
+        decision: Global___PolicyDecision | None = ...,
+        request: Global___SourceMetaRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "request", b"request", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "request", b"request", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["decision", "request"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
+
+Global___CheckPolicyResponse: _TypeAlias = CheckPolicyResponse  # noqa: Y015
 
 @_typing.final
 class ContentRequest(_message.Message):

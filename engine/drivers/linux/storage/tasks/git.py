@@ -46,18 +46,20 @@ def check_out(fields: dict[str, Any]) -> dict[str, Any]:
     git.run("remote", "add", "--", "origin", git.url)
     fetched = git.fetch(reference)
     commit = git.run("rev-parse", "--verify", f"{fetched}^{{commit}}")
+    named = git.run("rev-parse", fetched)
     # An annotated tag may be given by its own hash.
-    if not commit.startswith(checksum) and not git.run("rev-parse", fetched).startswith(checksum):
+    if not commit.startswith(checksum) and not named.startswith(checksum):
         raise TaskError("invalid", f"expected checksum to match {checksum}, got {commit}")
     git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
     if fields["submodules"]:
         git.run("submodule", "update", "--init", "--recursive", "--depth=1")
     text = git.run("cat-file", "commit", commit)
+    tag = {"tag_id": named, "tag_text": git.run("cat-file", "tag", named) + "\n"} if named != commit else {}
     time_s = _commit_time(text)
     if fields["commit_times"]:
         _set_times(directory, time_s * 1_000_000_000)
     _remove_git(directory, fields["keep_git"])
-    return {"id": commit, "time_s": time_s, "text": f"{text}\n"}
+    return {"id": commit, "time_s": time_s, "text": f"{text}\n", "reference": reference, **tag}
 
 
 class _Git:
