@@ -42,6 +42,7 @@ Key = NewType("Key", str)
 
 COMMAND = "its command"
 _VARIABLES_MAX = 100
+_CONTENT_CACHE_OFF = 2
 _SAME_TREE = frozenset(
     {"git.authheadersecret", "git.authtokensecret", "git.fullurl", "git.knownsshhosts", "git.mountsshsock"}
     | {"http.authheadersecret", "http.checksum", "image.resolvemode", "image.recordtype", "oci.session", "oci.store"}
@@ -161,14 +162,14 @@ def _encoded(operation: Operation, platform: Platform | None) -> str:
 
 
 def _read_by_mounts(mounts: Sequence[Mount]) -> Mapping[int, tuple[Selection, ...]]:
-    """Return inputs that are only used by read-only mounts, with the visible paths."""
+    """Return inputs that are only used by mounts without an output, with the visible paths."""
     paths: dict[int, set[str]] = {}
     whole = set()
     for mount in mounts:
         if mount.input == NONE:
             continue
-        is_shown = mount.readonly and mount.output == NONE and mount.type == MountType.BIND and mount.dest != "/"
-        if is_shown:
+        is_shown = mount.output == NONE and mount.type == MountType.BIND and mount.dest != "/"
+        if is_shown and mount.content_cache != _CONTENT_CACHE_OFF:
             paths.setdefault(mount.input, set()).add(mount.selector or "/")
         else:
             whole.add(mount.input)

@@ -61,13 +61,13 @@ def test_what_a_process_sees_is_in_its_key(changes: dict[str, object]) -> None:
     assert recipe(run(platform=Platform(os="linux", architecture="arm64"))) != recipe(run())
 
 
-def test_a_readonly_mount_is_known_by_its_files_and_the_root_by_its_maker() -> None:
+def test_a_mount_without_an_output_is_known_by_its_files_and_the_root_by_its_maker() -> None:
     shown = Mount(dest="/src", input=1, selector="/sub", readonly=True, output=NONE)
     assert [one.selections for one in recipe(run(PROCESS, shown)).readings] == [
         (),
         (Selection(path="/sub", follow_symlink=True),),
     ]
-    written = msgspec.structs.replace(shown, readonly=False)
+    written = msgspec.structs.replace(shown, readonly=False, output=1)
     assert recipe(run(PROCESS, written)).readings[1].selections == ()
 
 

@@ -105,6 +105,21 @@ def test_an_owner_that_cannot_be_looked_up_is_refused(engine: Engine, tmp_path: 
     assert "use a numeric id" in build(engine, write(tmp_path, {"Dockerfile": dockerfile}), check=False)
 
 
+def test_a_writable_mount_depends_only_on_the_files_that_it_shows(engine: Engine, tmp_path: Path) -> None:
+    dockerfile = """FROM scratch AS build
+COPY files /
+FROM busybox
+RUN --mount=from=build,src=out,dst=/m,rw touch /m/new; cat /m/f /proc/sys/kernel/random/uuid > /result
+"""
+    results = []
+    for shown, other in (("1", "1"), ("1", "22"), ("22", "22")):
+        build(
+            engine, write(tmp_path, {"Dockerfile": dockerfile, "files/out/f": shown, "files/other": other}), "-t", "rw"
+        )
+        results.append(engine.out("run", "--rm", "rw", "cat", "/result"))
+    assert results[0] == results[1] != results[2]
+
+
 def test_secrets_are_seen_and_never_kept(engine: Engine, tmp_path: Path) -> None:
     """BLD-11: neither in the image nor in any file of the engine."""
     write(tmp_path, {"Dockerfile": """FROM busybox
