@@ -7,7 +7,9 @@ import io
 import subprocess
 import sys
 import tarfile
+import threading
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from urllib.parse import quote
 
@@ -17,6 +19,7 @@ from tests.compat.test_build import write
 from tests.linux.test_git import git
 from tests.support.buildx import install_buildx
 from tests.support.engine import Engine
+from tests.support.neighbour_host import standing_in
 from tests.support.registry import tool
 
 pytestmark = pytest.mark.root
@@ -113,6 +116,24 @@ def test_a_download_with_a_checksum_is_kept(engine: Engine, server: str, tmp_pat
     engine.cli("build", str(tmp_path))
     engine.post("/build/prune?all=1")
     assert "404" in engine.cli("build", str(tmp_path), check=False).stderr
+
+
+@pytest.mark.parametrize(("kind", "header"), [("TOKEN", "Bearer sesame"), ("HEADER", "sesame")])
+def test_add_sends_the_secret_for_its_host(engine: Engine, tmp_path: Path, kind: str, header: str) -> None:
+    class Echo(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}".encode())
+
+    with standing_in(engine.name):
+        echo = HTTPServer(("127.0.0.1", 0), Echo)
+    with echo:
+        threading.Thread(target=echo.handle_request, daemon=True).start()
+        write(
+            tmp_path, {"Dockerfile": f"FROM scratch\nADD http://127.0.0.1:{echo.server_port}/f /", "secret": "sesame"}
+        )
+        secret = f"id=HTTP_AUTH_{kind}_127.0.0.1,src={tmp_path}/secret"
+        engine.cli("build", "--secret", secret, "-o", str(tmp_path / "out"), str(tmp_path))
+    assert (tmp_path / "out/f").read_text() == header
 
 
 POLICY = """package docker

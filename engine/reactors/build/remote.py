@@ -98,12 +98,20 @@ class RemoteSources:
             for name, value in attributes.items()
             if name.startswith(_HEADER) and name.removeprefix(_HEADER).lower() in ("accept", "user-agent")
         }
-        names = (attributes.get("http.authheadersecret", ""), f"HTTP_AUTH_HEADER_{urlsplit(url).hostname}")
-        for name in filter(None, names):
+        authorization = await self._web_authorization(build, url, attributes.get("http.authheadersecret", ""))
+        return {"User-Agent": USER_AGENT, **asked, **({"Authorization": authorization} if authorization else {})}
+
+    async def _web_authorization(self, build: Build, url: str, secret_id: str) -> str:
+        """Return the secret that the source names, else one that is named after the host, else ""."""
+        host = urlsplit(url).hostname
+        by_host = {f"HTTP_AUTH_TOKEN_{host}": "Bearer ", f"HTTP_AUTH_HEADER_{host}": ""}
+        for name, prefix in ({secret_id: ""} if secret_id else by_host).items():
             secret = await self._sessions.secret(build, name)
             if secret is not None:
-                return {"User-Agent": USER_AGENT, **asked, "Authorization": secret.decode(errors="replace")}
-        return {"User-Agent": USER_AGENT, **asked}
+                return prefix + secret.decode(errors="replace").strip()
+        if secret_id:
+            raise Rejected(Reason.NOT_FOUND, f"failed to retrieve HTTP auth secret {secret_id}: not found")
+        return ""
 
     # -- git -----------------------------------------------------------------------------------------------------------
 
