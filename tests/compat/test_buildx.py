@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.test_build import build as classic_build
 from tests.compat.test_build import write
 from tests.support.buildx import bake, install_buildx
 from tests.support.engine import Engine
@@ -118,6 +119,12 @@ RUN --mount=from=build,src=out,dst=/m,rw touch /m/new; cat /m/f /proc/sys/kernel
         )
         results.append(engine.out("run", "--rm", "rw", "cat", "/result"))
     assert results[0] == results[1] != results[2]
+
+
+def test_a_step_is_no_ordinary_container_except_with_the_classic_builder(engine: Engine, tmp_path: Path) -> None:
+    write(tmp_path, {"Dockerfile": "FROM busybox\nRUN ! ls /.dockerenv && ! tee /etc/hosts && ! tee /etc/resolv.conf"})
+    build(engine, tmp_path)
+    classic_build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nRUN ls /.dockerenv && echo >> /etc/hosts"}))
 
 
 def test_secrets_are_seen_and_never_kept(engine: Engine, tmp_path: Path) -> None:

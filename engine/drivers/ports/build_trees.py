@@ -112,9 +112,9 @@ class SecretDirectory(Protocol):
 class BuildTrees(Protocol):
     """A method that fails or is cancelled while making a part leaves nothing of it."""
 
-    async def begin(self, part: Part, below: Tree, *, bare: bool = False) -> RootFilesystem:
+    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
         """Create an empty part on top of a tree, for a process to write to. bare: without the mount points of a
-        container's root. Raises PortError(NOT_FOUND) if the tree no longer exists."""
+        container's root. dockerenv: with /.dockerenv. Raises PortError(NOT_FOUND) if the tree no longer exists."""
         ...
 
     def directories(self, tree: Tree) -> tuple[str, ...]:

@@ -37,7 +37,7 @@ async def build_archive(
     settings = Settings(
         network=wish.network,
         pull=wish.pull,
-        tags_bases=True,
+        is_classic=True,
         cache_from=_cache_from(builds, wish),
         entitlements=entitlements_of([HOST_NETWORK] * (wish.network == "host"), builds.config),
         credentials=wish.credentials,

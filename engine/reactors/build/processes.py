@@ -59,6 +59,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     network: str
     rootfs: RootFilesystem
     mounts: tuple[Mapping[str, Any], ...] = ()
+    can_write_etc: bool = False
+    """Whether /etc/hosts, /etc/hostname and /etc/resolv.conf are writable. What is written is lost."""
     sources_fd: int = -1
     """See `Launch.sources_fd`."""
     extra_hosts: tuple[str, ...] = ()
@@ -201,6 +203,9 @@ class StepProcesses:
             each for each in spec["process"]["env"] if each.startswith(DEFAULTS) and each.partition("=")[0] not in names
         ]
         spec["process"]["env"] = [*run.env, *own]
+        for mount in spec["mounts"]:
+            if mount["destination"] in given.files and not run.can_write_etc:
+                mount["options"] = [*mount["options"], "ro"]
         spec["mounts"] += run.mounts
         return spec
 

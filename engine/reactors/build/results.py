@@ -93,12 +93,12 @@ class Pin(msgspec.Struct, frozen=True, kw_only=True):
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The client's settings besides the graph. network: of steps that name none. pull: ask the registry for existing
-    images. cache_from: images; only results of their steps may be used; None for all. tags_bases: a base image
-    that is pulled gets its name, as with Docker's classic builder."""
+    images. cache_from: images; only results of their steps may be used; None for all. is_classic: as with
+    Docker's classic builder, a base image that is pulled gets its name, and a step is an ordinary container."""
 
     network: str = ""
     pull: bool = False
-    tags_bases: bool = False
+    is_classic: bool = False
     cache_from: tuple[ImageID, ...] | None = None
     entitlements: frozenset[str] = frozenset()
     credentials: Mapping[str, Credentials] = {}

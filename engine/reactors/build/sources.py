@@ -234,7 +234,7 @@ class Sources:
     ) -> tuple[ImageState, str] | None:
         """Return what an earlier build has fetched, if the registry still has the same or cannot be reached."""
         last = self._context.views.images.last_base(reference, platform)
-        if last is None or (build.settings.tags_bases and not reference.digest):
+        if last is None or (build.settings.is_classic and not reference.digest):
             return None
         state, base = last
         if reference.digest:
@@ -259,7 +259,7 @@ class Sources:
             platform=platform,
             credentials=await self.credentials(build, reference),
             is_preferred=True,
-            is_base=not build.settings.tags_bases,
+            is_base=not build.settings.is_classic,
         )
         try:
             state = images.get(await self._images.pull(request, shown.transfer, build.cause))

@@ -160,7 +160,8 @@ class Steps:
         """Run the process with its mounts to its end. Also return the outputs by number."""
         below, part = _tree(task.inputs, root.input), task.new_part()
         outputs: dict[int, Tree] = {root.output: (*below, part)}
-        rootfs = await self._trees.begin(part, below)
+        is_classic = task.build.settings.is_classic
+        rootfs = await self._trees.begin(part, below, dockerenv=is_classic)
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self.caches.locked(operation.mounts))
             secrets = None
@@ -178,6 +179,7 @@ class Steps:
                 network=network_of(operation, task.network),
                 rootfs=rootfs,
                 mounts=tuple(mount for mount in mounts if mount is not None),
+                can_write_etc=is_classic,
                 sources_fd=secrets.fd if secrets else -1,
                 extra_hosts=tuple(f"{each.host}:{each.ip}" for each in process.extra_hosts),
                 host=_host_config(process, operation, root, task.resources),

@@ -27,7 +27,7 @@ from tests.simulation.drivers.storage import Part as Port
 
 
 class SimulatedBuildTrees(Port):
-    async def begin(self, part: Part, below: Tree, *, bare: bool = False) -> RootFilesystem:
+    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
         self._check(below)
         await self.perform("begin step", lambda: self.machine.parts.setdefault(part, {}), writes=True)
         return RootFilesystem(lowers=(), upper=f"/builds/{part}/diff", work=f"/builds/{part}/work")

@@ -76,13 +76,13 @@ class LinuxBuildTrees:
         self._unlisted: set[str] = set()
         """Parts that will never be a step's."""
 
-    async def begin(self, part: Part, below: Tree, *, bare: bool = False) -> RootFilesystem:
+    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
         lowers = self.directories(below)
         with as_port_error("begin step"):
-            make_init_layer(self._places)
+            init_layer = make_init_layer(self._places, dockerenv=dockerenv)
             directory = self._make(part, lowers)
         return RootFilesystem(
-            lowers=lowers if bare and lowers else (*lowers, f"{self._places.layers}/init/diff"),
+            lowers=lowers if bare and lowers else (*lowers, init_layer),
             upper=f"{directory}/diff",
             work=f"{directory}/work",
             volatile=True,

@@ -30,7 +30,7 @@ from engine.drivers.ports.storage import Change, Claim, ImportedLayer
 from engine.errors import Fault, PortError
 
 _INIT_DIRECTORIES = ("dev", "dev/pts", "dev/shm", "etc", "proc", "sys")
-_INIT_FILES = (".dockerenv", "dev/console", "etc/hostname", "etc/hosts", "etc/resolv.conf")
+_INIT_FILES = ("dev/console", "etc/hostname", "etc/hosts", "etc/resolv.conf")
 _INIT_LINKS = (("etc/mtab", "/proc/mounts"),)
 
 
@@ -151,21 +151,29 @@ def _make_layer(places: Places, directory: str, lowers: tuple[str, ...], limit_b
     os.rename(temporary, directory)
 
 
-def make_init_layer(places: Places) -> None:
-    """Create the lowest layer of every root, once."""
+def make_init_layer(places: Places, *, dockerenv: bool = True) -> str:
+    """Create the lowest layer of every root, once, and return its directory.
+
+    Args:
+        dockerenv: With the file by which programs recognise a container. BuildKit's steps do not have it.
+    """
     layer = f"{places.layers}/init"
+    if not dockerenv:
+        make_init_layer(places)
+        layer += "/steps"
     if os.path.isdir(layer):
-        return
+        return f"{layer}/diff"
     os.makedirs(places.layers, DIRECTORY_MODE, exist_ok=True)
     temporary = places.new_temporary("init")
     root = f"{temporary}/diff"
     for path in ("", *_INIT_DIRECTORIES):
         os.makedirs(f"{root}/{path}")
         os.chmod(f"{root}/{path}", 0o755)
-    for path in _INIT_FILES:
+    for path in (*_INIT_FILES, ".dockerenv") if dockerenv else _INIT_FILES:
         os.close(os.open(f"{root}/{path}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o755))
         os.chmod(f"{root}/{path}", 0o755)
     for path, target in _INIT_LINKS:
         os.symlink(target, f"{root}/{path}")
     with contextlib.suppress(OSError):
         os.rename(temporary, layer)  # another task may have created the same layer first
+    return f"{layer}/diff"
