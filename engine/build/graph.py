@@ -8,6 +8,7 @@ A vertex has numbered outputs. `Graph.result` is the result of the graph; None i
 
 from __future__ import annotations
 
+import enum
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -26,9 +27,13 @@ from engine.build.operations import (
     FileAction,
     Input,
     Merge,
+    MountType,
+    Network,
     Op,
     Operation,
     Platform,
+    Security,
+    Sharing,
     Source,
     WorkerConstraints,
 )
@@ -291,6 +296,16 @@ def _check_exec(operation: Exec) -> None:
     if not any(mount.dest == "/" for mount in operation.mounts):
         raise _invalid("invalid exec op with no rootfs")
     _check_outputs([mount.output for mount in operation.mounts])
+    _check_enum("security mode", operation.security, Security)
+    _check_enum("network mode", operation.network, Network)
+    for mount in operation.mounts:
+        _check_enum("mount type", mount.type, MountType)
+        _check_enum("cache sharing mode", mount.cache.sharing if mount.cache else Sharing.SHARED, Sharing)
+
+
+def _check_enum(name: str, number: int, kind: type[enum.IntEnum]) -> None:
+    if number not in list(kind):
+        raise _invalid(f"invalid {name} {number}")
 
 
 def _check_outputs(numbers: Sequence[int]) -> None:

@@ -46,6 +46,7 @@ _CONTENT_CACHE_OFF = 2
 _SAME_TREE = frozenset(
     {"git.authheadersecret", "git.authtokensecret", "git.fullurl", "git.knownsshhosts", "git.mountsshsock"}
     | {"http.authheadersecret", "http.checksum", "image.resolvemode", "image.recordtype", "oci.session", "oci.store"}
+    | {"image.checksum"}
 )
 """Attributes of a source that affect only how it is fetched, not its contents."""
 

@@ -83,3 +83,14 @@ def test_a_step_with_too_many_actions_is_refused() -> None:
     step = vertex(op.File(actions=(op.FileAction(input=op.NONE, secondary_input=op.NONE, rm=op.Remove()),) * 1001))
     with pytest.raises(Rejected, match="more than 1000"):
         from_definition(to_definition(Graph(vertices={step.digest: step}, result=op.Input(digest=step.digest))))
+
+
+@pytest.mark.parametrize(
+    ("fields", "mount"),
+    [({"security": 7}, {}), ({"network": 7}, {}), ({}, {"type": 7}), ({}, {"cache": op.CacheOptions(sharing=7)})],
+)
+def test_unknown_modes_are_refused(fields: dict[str, int], mount: dict[str, object]) -> None:
+    root = op.Mount(input=op.NONE, dest="/", **mount)
+    step = vertex(op.Exec(process=op.Process(args=("true",)), mounts=(root,), **fields))
+    with pytest.raises(Rejected, match="invalid .* 7"):
+        from_definition(to_definition(Graph(vertices={step.digest: step}, result=op.Input(digest=step.digest))))

@@ -60,7 +60,7 @@ _VERTEX_BYTES = 2 << 10
 GRAPH_BYTES_MAX = 256 << 20
 """Of all graphs to which one build has references."""
 FRONTEND_CAPABILITIES = (
-    "solve.base solve.inlinereturn resolveimage resolveimage.resolvemode readfile return returnmap proto.refarray "
+    "solve.base resolveimage resolveimage.resolvemode readfile return returnmap proto.refarray "
     "reference.output frontend.inputs frontend.caps gateway.solve.metadata gateway.solve.evaluate gateway.evaluate "
     "gateway.warnings source.metaresolver readdir statfile importcaches reference.attestations"
 ).split()
@@ -78,6 +78,7 @@ GRAPH_CAPABILITIES = (
     "exporter.sourcedateepoch source.ocilayout source.buildop.llbfilename source.local.differ source.policy "
     "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "
     "source.git.checksum source.git.skipsubmodules source.git.mtime source.http.auth source.http.header "
+    "source.image.checksum "
     "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3"
 ).split()
 """buildx drops a cache silently unless its type is named here. With `cache.s3` it passes on the engine's refusal.

@@ -120,8 +120,6 @@ class RemoteSources:
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
         name, attributes = source.identifier.removeprefix("git://"), source.attributes
-        if attributes.get("git.knownsshhosts") or attributes.get("git.bundle"):
-            raise Rejected(Reason.NOT_IMPLEMENTED, "known hosts and bundles of git sources are not supported")
         reference, _, folder = name.partition("#")[2].partition(":")
         url = attributes.get("git.fullurl") or f"https://{name.partition('#')[0]}"
         wanted = Checkout(

@@ -42,6 +42,11 @@ from engine.rpc.proto import buildkit_pb2 as pb
 _ID = regexp.compile(r"[0-9a-f]{6,64}")
 IMAGE, LAYOUT, LOCAL = "docker-image", "oci-layout", "local"
 REMOTE = ("git", "http", "https")
+_UNSUPPORTED_ATTRIBUTES = (
+    "git.bundle git.checkoutbundle git.knownsshhosts git.sig.pubkey http.sig.pubkey http.sig.signature "
+    "image.layerlimit local.metadatatransfer oci.layerlimit"
+).split()
+"""Ignoring one would skip a check, or give other files than were asked for."""
 INDEXES_MAX = 4
 """Inside each other, in an OCI layout."""
 SCRATCH = "docker.io/library/scratch:latest"
@@ -70,6 +75,9 @@ class Sources:
         source = vertex.operation
         assert isinstance(source, Source), "the solver tells sources from steps"
         source = await self._allowed(source, vertex.platform, build)
+        for attribute in _UNSUPPORTED_ATTRIBUTES:
+            if source.attributes.get(attribute, "") not in ("", "false"):
+                raise Rejected(Reason.NOT_IMPLEMENTED, f"sources with the attribute {attribute} are not supported")
         vertex = replace(vertex, operation=source)
         build.pins[vertex.digest] = Pin(vertex=vertex)
         kind, _, name = source.identifier.partition("://")
@@ -141,8 +149,14 @@ class Sources:
         state, digest = await self._present(name, build, wanted, shown, mode)
         await build.hold.add(state.blobs, state.chain)
         state, digest = await self._present(name, build, wanted, shown, mode)  # a removal may have come first
+        digest = digest or state.image_id
+        expected = source.attributes.get("image.checksum", digest)
+        if digest != expected:
+            raise Rejected(
+                Reason.INVALID, f"image digest {digest} for {name} does not match expected checksum {expected}"
+            )
         build.keys[vertex.digest] = state.image_id
-        return _stacked(build, vertex, state.layers, digest or state.image_id)
+        return _stacked(build, vertex, state.layers, digest)
 
     async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
         """The layers belong to no image, so they are discarded after the build unless its result has them."""
