@@ -1,22 +1,24 @@
 """Source policies: a client's rules that forbid sources of a build, or replace them, usually by pinned ones.
 
-Of the rules that allow or deny a source, the last one counts. After a conversion all rules apply again. Regular
-expressions are not supported. Source: moby/buildkit sourcepolicy.
+Of the rules that allow or deny a source, the last one counts. After a conversion all rules apply again.
+Source: moby/buildkit sourcepolicy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import regexp
+from engine.aggregates.values.patterns import SearchBudget, all_compiled
 from engine.build.operations import Source
 
 ALLOW, DENY, CONVERT = range(3)
-WILDCARD, EXACT = range(2)
-EQUAL, NOT_EQUAL = range(2)
+WILDCARD, EXACT, REGEX = range(3)
+EQUAL, NOT_EQUAL, MATCHES = range(3)
 CONVERSIONS_MAX = 20
 LENGTH_MAX = 4096
 
@@ -46,21 +48,43 @@ class PolicyRule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def checked(source: Source, rules: Sequence[PolicyRule]) -> Source:
-    """Return the source to use instead. Raises Rejected: FORBIDDEN if it is denied, INVALID, NOT_IMPLEMENTED."""
-    for _ in range(CONVERSIONS_MAX):
-        converted = _applied(source, rules)
-        if converted == source:
-            return source
-        source = converted
+    """Return the source to use instead. Raises Rejected: FORBIDDEN if it is denied, INVALID for malformed rules."""
+    try:
+        expressions = _Expressions(rules)
+        for _ in range(CONVERSIONS_MAX):
+            converted = _applied(source, rules, expressions)
+            if converted == source:
+                return source
+            source = converted
+    except regexp.PatternError as error:
+        raise Rejected(Reason.INVALID, f"source policy: {error}") from error
     raise Rejected(Reason.INVALID, "too many mutations on a single source")
 
 
-def _applied(source: Source, rules: Sequence[PolicyRule]) -> Source:
+class _Expressions:
+    """The regular expressions of a policy, within limits of size and time. Raises PatternError."""
+
+    def __init__(self, rules: Sequence[PolicyRule]) -> None:
+        selectors = [rule.selector for rule in rules]
+        texts = [selector.identifier for selector in selectors if selector.kind == REGEX]
+        constraints = (constraint for selector in selectors for constraint in selector.constraints)
+        texts += [constraint.value for constraint in constraints if constraint.condition == MATCHES]
+        self._patterns = all_compiled(texts)
+        self._budget = SearchBudget()
+
+    def search(self, expression: str, text: str) -> regexp.Match | None:
+        self._budget.charge(self._patterns[expression], text)
+        return self._patterns[expression].search(text)
+
+
+def _applied(source: Source, rules: Sequence[PolicyRule], expressions: _Expressions) -> Source:
     is_denied = False
     for rule in rules:
         if max(map(len, (source.identifier, rule.selector.identifier, rule.update.identifier))) > LENGTH_MAX:
             raise Rejected(Reason.INVALID, f"source policy: an identifier is longer than {LENGTH_MAX} characters")
-        match = _match(rule.selector, source)
+        if not all(_holds(constraint, source, expressions) for constraint in rule.selector.constraints):
+            continue
+        match = _match(rule.selector, source.identifier, expressions)
         if match is not None and rule.action != CONVERT:
             is_denied = rule.action != ALLOW
         elif match is not None and (converted := _converted(source, rule.update, match)) != source:
@@ -70,25 +94,43 @@ def _applied(source: Source, rules: Sequence[PolicyRule]) -> Source:
     return source
 
 
-def _converted(source: Source, update: Source, wildcards: Sequence[str]) -> Source:
-    """`${1}` stands for what the first `*` has matched."""
-    groups = dict(enumerate(wildcards, 1))
-    identifier = regexp.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
-    return Source(identifier=identifier or source.identifier, attributes={**source.attributes, **update.attributes})
+class _Match(NamedTuple):
+    """groups: what wildcards or an expression's groups have matched. before, after: the text around the match."""
+
+    groups: tuple[str, ...] = ()
+    before: str = ""
+    after: str = ""
 
 
-def _match(selector: Selector, source: Source) -> tuple[str, ...] | None:
-    """Return what the selector's wildcards match; None if it does not select the source."""
-    conditions = {one.condition for one in selector.constraints}
-    if selector.kind not in (WILDCARD, EXACT) or conditions - {EQUAL, NOT_EQUAL}:
-        raise Rejected(Reason.NOT_IMPLEMENTED, "regular expressions in source policies are not supported")
-    if any(
-        (source.attributes.get(one.key, "") == one.value) != (one.condition == EQUAL) for one in selector.constraints
-    ):
-        return None
+def _converted(source: Source, update: Source, match: _Match) -> Source:
+    """`${1}` stands for what the first `*` or group has matched."""
+    groups = dict(enumerate(match.groups, 1))
+    matched = regexp.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
+    identifier = match.before + matched + match.after if matched else source.identifier
+    return Source(identifier=identifier, attributes={**source.attributes, **update.attributes})
+
+
+def _holds(constraint: Constraint, source: Source, expressions: _Expressions) -> bool:
+    value = source.attributes.get(constraint.key, "")
+    if constraint.condition == MATCHES:
+        return expressions.search(constraint.value, value) is not None
+    if constraint.condition not in (EQUAL, NOT_EQUAL):
+        raise Rejected(Reason.INVALID, f"source policy: unknown attr condition: {constraint.condition}")
+    return (value == constraint.value) == (constraint.condition == EQUAL)
+
+
+def _match(selector: Selector, identifier: str, expressions: _Expressions) -> _Match | None:
+    if selector.kind == REGEX:
+        match = expressions.search(selector.identifier, identifier)
+        if match is None:
+            return None
+        return _Match(match.groups(), identifier[: match.start()], identifier[match.end() :])
+    if selector.kind not in (WILDCARD, EXACT):
+        raise Rejected(Reason.INVALID, f"source policy: unknown match type: {selector.kind}")
     if selector.kind == EXACT or "*" not in selector.identifier:
-        return () if source.identifier == selector.identifier else None
-    return _wildcard_matches(selector.identifier, source.identifier)
+        return _Match() if identifier == selector.identifier else None
+    wildcards = _wildcard_matches(selector.identifier, identifier)
+    return None if wildcards is None else _Match(wildcards)
 
 
 def _wildcard_matches(pattern: str, identifier: str) -> tuple[str, ...] | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,7 +16,7 @@ from engine.build.graph import Graph
 from engine.build.operations import Platform, Source
 from engine.build.outputs import Exporter, attestations_of, cache_output_of, output_of
 from engine.build.redaction import without_arguments, without_values
-from engine.build.source_policy import PolicyRule, Selector, checked
+from engine.build.source_policy import CONVERT, DENY, MATCHES, REGEX, Constraint, PolicyRule, Selector, checked
 from engine.reactors.build.image_document import with_layers
 from engine.rpc.proto import buildkit_pb2 as pb
 
@@ -51,11 +52,25 @@ def test_any_attributes(attributes: dict[str, str]) -> None:
         cache_output_of(exporter)
 
 
-@given(st.integers(0, 3), PATTERNS, PATTERNS, PATTERNS)
-def test_any_policy(action: int, pattern: str, update: str, source: str) -> None:
-    rule = PolicyRule(action=action, selector=Selector(identifier=pattern), update=Source(identifier=update))
+@given(st.integers(0, 3), st.integers(0, 3), PATTERNS, PATTERNS, PATTERNS)
+def test_any_policy(action: int, kind: int, pattern: str, update: str, source: str) -> None:
+    rule = PolicyRule(action=action, selector=Selector(identifier=pattern, kind=kind), update=Source(identifier=update))
     with suppress(Rejected):
         checked(Source(identifier=source), (rule,))
+
+
+def test_a_policy_may_use_regular_expressions() -> None:
+    insecure = Constraint(key="git.fullurl", value="^http:", condition=MATCHES)
+    rules = (
+        PolicyRule(
+            action=CONVERT, selector=Selector(identifier="//hub/([a-z]+):", kind=REGEX), update=Source("//own/$1:")
+        ),
+        PolicyRule(action=DENY, selector=Selector(identifier="git://*", constraints=(insecure,))),
+    )
+    assert checked(Source("docker-image://hub/web:1"), rules) == Source("docker-image://own/web:1")
+    assert checked(Source("git://a", {"git.fullurl": "https://a"}), rules)
+    with pytest.raises(Rejected, match="denied by policy"):
+        checked(Source("git://a", {"git.fullurl": "http://a"}), rules)
 
 
 def test_the_log_gets_no_secret_of_the_options() -> None:
