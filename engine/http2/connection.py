@@ -189,6 +189,7 @@ class Connection:
         self._joiner = Joiner(_PREFACE_BYTES if serve else 0)
         self._header_block_bytes = 0
         self.closed = False
+        self.received_bytes = 0
 
     @property
     def pending_bytes(self) -> int:
@@ -311,6 +312,7 @@ class Connection:
         data = self._early or await self._transport.receive_some(READ_BYTES)
         streak = 0
         while data and self._unanswered < UNANSWERED_MAX:
+            self.received_bytes += len(data)
             frames = self._joiner.frames(data, self._frames.max_inbound_frame_size, FRAME_BYTES_MAX)
             for number, frame in enumerate(frames, 1):
                 self._limit_header_block(frame)

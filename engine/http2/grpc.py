@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from urllib.parse import quote, unquote
 
 from engine.http2.connection import Connection, Gone, Headers, Serve, Stream
@@ -154,7 +155,8 @@ def server(methods: Mapping[str, Method], translate: Callable[[Exception], Statu
             status = Status(UNAVAILABLE, str(gone))
         except Exception as error:
             status = translate(error)
-        call.end(status)
+        with suppress(Gone):  # the client has left
+            call.end(status)
         if not stream.ended:
             stream.reset(0)
 

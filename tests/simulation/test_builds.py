@@ -8,8 +8,11 @@ import trio
 import trio.testing
 
 from engine.build import operations as op
-from engine.reactors.build.bridge import SERVICE
+from engine.http2 import grpc
+from engine.http2.connection import Connection
+from engine.reactors.build.bridge import SERVICE, status_of
 from engine.reactors.build.control import LINGER_S
+from engine.reactors.build.sessions import SILENCE_S
 from engine.rpc.messages import encode
 from engine.rpc.proto import buildkit_pb2 as pb
 from tests.compat.test_build_protocol import CONTROL, calling, solving, step
@@ -39,5 +42,24 @@ def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
                     await caller.call(f"{CONTROL}/Solve", request)
                 assert trio.current_time() - begun >= LINGER_S
                 nursery.cancel_scope.cancel()
+
+    play(tmp_path, story)
+
+
+def test_a_session_whose_client_is_frozen_is_given_up(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.ask("GET", "/networks", status=200)
+        assert world.lives.engine is not None
+        builds = await world.lives.engine._reactors.builds.service()
+        _, frozen = trio.testing.memory_stream_pair()
+        with trio.fail_after(2 * SILENCE_S):
+            await builds.serve_session("frozen", "", (), frozen, b"")
+        client, answering = trio.testing.memory_stream_pair()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(Connection(client, grpc.server({}, status_of)).run)
+            with trio.move_on_after(3 * SILENCE_S) as patience:
+                await builds.serve_session("idle", "", (), answering, b"")
+            assert patience.cancelled_caught
+            nursery.cancel_scope.cancel()
 
     play(tmp_path, story)

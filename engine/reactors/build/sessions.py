@@ -36,12 +36,15 @@ from engine.rpc.proto import buildkit_pb2 as pb
 M = TypeVar("M", bound=Message)
 ARRIVAL_S = 5.0
 """How long a build waits for its session, because both start at the same time."""
+HEALTH_INTERVAL_S, SILENCE_S = 5.0, 30.0
+"""As in BuildKit, which gives up after two checks of 15 seconds."""
 AGENT_CONNECTIONS_MAX = 64
 LAST_WORDS_S = 0.5
 """How long an ssh agent is still served after the process has ended."""
 SECRET_BYTES_MAX = 500 << 10
 _HUB_HOST = "registry-1.docker.io"
 _FILES, _SEND = "/moby.filesync.v1.FileSync/DiffCopy", "/moby.filesync.v1.FileSend/DiffCopy"
+_HEALTH = "/grpc.health.v1.Health/Check"
 _UPLOAD = "/moby.upload.v1.Upload/Pull"
 _CREDENTIALS = "/moby.filesync.v1.Auth/Credentials"
 _SECRET = "/moby.buildkit.secrets.v1.Secrets/GetSecret"  # noqa: S105 - the name of a method
@@ -111,7 +114,7 @@ class Sessions:
     async def serve(
         self, session_id: str, shared_key: str, methods: Sequence[str], transport: ByteStream, early: bytes = b""
     ) -> None:
-        """Serve until the client disconnects. Raises Rejected(CONFLICT) for an id that is in use."""
+        """Serve until the client disconnects or stops answering. Raises Rejected(CONFLICT) for an id that is in use."""
         if session_id in self._here:
             raise Rejected(Reason.CONFLICT, f"session {session_id} already exists")
         connection = Connection(transport, early=early)
@@ -125,7 +128,10 @@ class Sessions:
         self._arrived.set()
         self._arrived = trio.Event()
         try:
-            await connection.run()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_when_silent, session.caller, nursery.cancel_scope, name="session health")
+                await connection.run()
+                nursery.cancel_scope.cancel()
         finally:
             del self._here[session_id]
 
@@ -321,6 +327,18 @@ def answered(message: bytes, kind: type[M]) -> M:
         return decode(message, kind)
     except ValueError as error:
         raise PortError("session", f"the client's answer is malformed: {error}", fault=Fault.INVALID) from error
+
+
+async def _cancel_when_silent(caller: grpc.Caller, scope: trio.CancelScope) -> None:
+    """Cancel the scope when a client has sent nothing after a health check, for example because its process is stopped.
+    A PING would be simpler, but Go's gRPC servers close a connection that gets many."""
+    while True:
+        await trio.sleep(HEALTH_INTERVAL_S)
+        received_bytes = caller.connection.received_bytes
+        with trio.move_on_after(SILENCE_S), suppress(grpc.Status, Gone):
+            await caller.call(_HEALTH, b"")
+        if caller.connection.received_bytes == received_bytes:
+            scope.cancel()
 
 
 def _short(text: str) -> str:
