@@ -21,6 +21,7 @@ from engine.http2.connection import Connection
 from engine.http2.grpc import Caller, Status
 from engine.reactors.build.bridge import SERVICE
 from engine.reactors.build.solver import DEFINITION
+from engine.reactors.build.stores import CONTENT
 from engine.rpc.messages import decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
 from engine.rpc.proto import llb_pb2
@@ -92,6 +93,14 @@ async def test_an_empty_graph_is_solved(engine: Engine) -> None:
     async with calling(await trio.open_unix_socket(engine.socket)) as caller:
         await caller.call(f"{CONTROL}/Solve", encode(solving("empty", None)))
     assert not engine.json("/images/empty/json")["RootFS"].get("Layers")
+
+
+async def test_the_content_of_the_history_is_listed(engine: Engine) -> None:
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("listed", BUSYBOX)))
+        newest = decode(await caller.call(f"{CONTENT}/List", b""), pb.ContentList).info[0]
+        answer = await caller.call(f"{CONTENT}/Read", encode(pb.ContentRequest(digest=newest.digest)))
+    assert len(decode(answer, pb.ContentChunk).data) == newest.size
 
 
 async def test_a_policy_denies_and_replaces_sources(engine: Engine) -> None:

@@ -74,6 +74,7 @@ class Control:
             **dict.fromkeys(METHODS, self._to_bridge),
             f"{SERVICE}/Ping": self._ping,
             f"{CONTENT}/Info": self._builds.history.describe_blob,
+            f"{CONTENT}/List": self._builds.history.list_blobs,
             f"{CONTENT}/Read": self._builds.history.read_blob,
             EXPORT_SPANS: self._take_spans,
         }

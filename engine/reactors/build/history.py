@@ -6,7 +6,7 @@ Source: moby/buildkit solver/llbsolver/history.go.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 
 import msgspec
@@ -60,17 +60,26 @@ class History:
         digest = (await read_request(call, pb.ContentRequest)).digest
         return encode(pb.ContentInfo(info=pb.ContentSize(digest=digest, size=len(self._blob(digest)))))
 
+    async def list_blobs(self, call: Call) -> bytes:
+        if (await read_request(call, pb.ContentListRequest)).filters:
+            raise Status(grpc.UNIMPLEMENTED, "filters for the content of the history are not supported")
+        sizes = {digest_of(body): len(body) for body in self._blobs()}
+        return encode(pb.ContentList(info=[pb.ContentSize(digest=digest, size=size) for digest, size in sizes.items()]))
+
     async def read_blob(self, call: Call) -> bytes:
         asked = await read_request(call, pb.ContentRequest)
         return encode(
             pb.ContentChunk(offset=asked.offset, data=self._blob(asked.digest)[asked.offset :][: asked.size or None])
         )
 
-    def _blob(self, digest: str) -> bytes:
+    def _blobs(self) -> Iterator[bytes]:
         for details in reversed(self.details.values()):
-            for body in details.provenances.values():
-                if digest_of(body) == digest:
-                    return body
+            yield from details.provenances.values()
+
+    def _blob(self, digest: str) -> bytes:
+        for body in self._blobs():
+            if digest_of(body) == digest:
+                return body
         raise Status(grpc.NOT_FOUND, f"content digest {digest}: not found")
 
     def methods(self, cause: Cause) -> Mapping[str, Method]:
