@@ -130,3 +130,27 @@ async def test_a_repository_above_the_data_root_is_ignored(tmp_path: Path) -> No
     with pytest.raises(PortError):
         await check_out(Repository(url="git://127.0.0.1:1/repository"), Checkout(), str(into))
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+async def test_a_plain_server_has_submodules_in_either_hash(
+    served: tuple[Path, str], tmp_path: Path, object_format: str
+) -> None:
+    root, url = served[0], served[1].removesuffix("/.git")
+    for name in ("inner", "outer"):
+        work = root / name
+        work.mkdir()
+        git(work, "init", "-q", "-b", "main", f"--object-format={object_format}")
+        (work / "f").write_text(name)
+        if name == "outer":
+            git(work, "submodule", "add", "-q", f"{url}/inner/.git", "inner")
+        git(work, "add", "-A")
+        git(work, "commit", "-q", "-m", name)
+        git(work, "tag", "-a", "-m", name, "v1")
+        git(work, "update-server-info")
+    head = git(work, "rev-parse", "HEAD")
+    for reference, tag_id in (("", ""), (head, ""), ("v1", git(work, "rev-parse", "v1"))):
+        target = tmp_path / f"checkout-{reference}"
+        target.mkdir()
+        commit = await check_out(Repository(url=f"{url}/outer/.git"), Checkout(reference=reference), str(target))
+        assert (commit.id, commit.tag_id, (target / "inner/f").read_text()) == (head, tag_id, "inner")

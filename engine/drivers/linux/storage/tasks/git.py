@@ -41,8 +41,9 @@ def check_out(fields: dict[str, Any]) -> dict[str, Any]:
     os.umask(0o022)
     os.chdir(directory)
     git = _Git(fields["url"], _environment(fields))
-    reference = git.find(fields["reference"])
-    git.run("-c", "init.defaultBranch=master", "init", "--quiet")
+    reference, object_id = git.find(fields["reference"])
+    object_format = "sha256" if len(object_id) == 64 else "sha1"
+    git.run("-c", "init.defaultBranch=master", "init", "--quiet", f"--object-format={object_format}")
     git.run("remote", "add", "--", "origin", git.url)
     fetched = git.fetch(reference)
     commit = git.run("rev-parse", "--verify", f"{fetched}^{{commit}}")
@@ -52,7 +53,7 @@ def check_out(fields: dict[str, Any]) -> dict[str, Any]:
         raise TaskError("invalid", f"expected checksum to match {checksum}, got {commit}")
     git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
     if fields["submodules"]:
-        git.run("submodule", "update", "--init", "--recursive", "--depth=1")
+        git.update_submodules()
     text = git.run("cat-file", "commit", commit)
     tag = {"tag_id": named, "tag_text": git.run("cat-file", "tag", named) + "\n"} if named != commit else {}
     time_s = _commit_time(text)
@@ -69,37 +70,50 @@ class _Git:
         self.url = url
         self._environment = environment
 
-    def find(self, reference: str) -> str:
-        """Return the full name of a reference; a commit is returned unchanged. A branch is preferred to a tag, as in
-        `git checkout`."""
+    def find(self, reference: str) -> tuple[str, str]:
+        """Return the full name of a reference, and the id of its object. A commit is its own name. A branch is
+        preferred to a tag, as in `git checkout`."""
         if len(reference) in (40, 64) and _is_hexadecimal(reference) and reference == reference.lower():
-            return reference
+            return reference, reference
         if not reference:
-            for line in self.run("ls-remote", "--symref", "--", self.url, "HEAD").splitlines():
+            lines = self.run("ls-remote", "--symref", "--", self.url, "HEAD").splitlines()
+            for line in lines:
                 if line.startswith("ref: ") and line.endswith("\tHEAD"):
-                    return line.removeprefix("ref: ").removesuffix("\tHEAD")
+                    return line.removeprefix("ref: ").removesuffix("\tHEAD"), lines[-1].partition("\t")[0]
             raise TaskError("system", f"could not find default branch for repository: {self.url}")
         name = reference.removeprefix("refs/")
         output = self.run("ls-remote", "--", self.url, reference)
-        remote_names = {line.partition("\t")[2] for line in output.splitlines()}
+        rows = (line.partition("\t") for line in output.splitlines())
+        object_ids = {remote_name: object_id for object_id, _, remote_name in rows}
         for candidate in (f"refs/{name}", f"refs/heads/{name}", f"refs/tags/{name}"):
-            if candidate in remote_names:
-                return candidate
+            if candidate in object_ids:
+                return candidate, object_ids[candidate]
         raise TaskError("not found", f"repository does not contain ref {reference}, output: {output!r}")
 
     def fetch(self, reference: str) -> str:
         """Fetch a reference and return a name for it that git understands. Only one commit is fetched, or more if the
         server cannot send single commits."""
         for depth in (("--depth=1",), ()):
-            try:
-                self.run("fetch", "--quiet", *depth, "--no-tags", "--", "origin", reference)
-            except TaskError as error:
-                if not any(message in error.message for message in _WHOLE_ONLY):
-                    raise
-            else:
+            if self._try_partial("fetch", "--quiet", *depth, "--no-tags", "--", "origin", reference):
                 return "FETCH_HEAD"
         self.run("fetch", "--quiet", "--tags", "--", "origin", "+refs/heads/*:refs/remotes/origin/*")
         return reference
+
+    def update_submodules(self) -> None:
+        """Check all submodules out, with their history only if a server cannot send single commits."""
+        command = ("submodule", "update", "--init", "--recursive")
+        if not self._try_partial(*command, "--depth=1"):
+            self.run(*command, "--no-recommend-shallow")
+
+    def _try_partial(self, *arguments: str) -> bool:
+        """Run git, and return False if it fails because a server can only send everything."""
+        try:
+            self.run(*arguments)
+        except TaskError as error:
+            if not any(message in error.message for message in _WHOLE_ONLY):
+                raise
+            return False
+        return True
 
     def run(self, *arguments: str) -> str:
         """Run git and return its output. Raises TaskError with git's error message."""
