@@ -88,6 +88,23 @@ async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: E
     assert engine.out("run", "--rm", "graph", "sh", "-c", "test ! -e /gone && cat /added /kept") == "1\n3"
 
 
+async def test_a_merge_deletes_only_what_its_input_had(engine: Engine) -> None:
+    """`rm -r d; mkdir d` makes an opaque directory, which would also hide the files of the other inputs."""
+
+    def after(below: Output, script: str) -> Output:
+        return step(
+            op.Exec(process=op.Process(args=("sh", "-c", script), cwd="/"), mounts=(op.Mount(dest="/"),)), below
+        )
+
+    other, first = run("mkdir /d; touch /d/other /d/old"), run("mkdir /d; touch /d/old")
+    replace = "rm -r /d; mkdir /d; touch /d/new"
+    nested = after(step(op.Merge(inputs=BOTH), BUSYBOX, first), replace)
+    for name, upper in (("nested", nested), ("changes", step(op.Diff(*BOTH), first, after(first, replace)))):
+        async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+            await caller.call(f"{CONTROL}/Solve", encode(solving(name, step(op.Merge(inputs=BOTH), other, upper))))
+        assert engine.out("run", "--rm", name, "ls", "/d").split() == ["new", "other"]
+
+
 async def test_an_empty_graph_is_solved(engine: Engine) -> None:
     """`llb.Scratch()` has no bytes. Without a graph, the engine would wait for the client's frontend."""
     async with calling(await trio.open_unix_socket(engine.socket)) as caller:

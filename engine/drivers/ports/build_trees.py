@@ -203,6 +203,10 @@ class BuildTrees(Protocol):
         and after the subjects. Those are the tree's regular files, without a leading slash."""
         ...
 
+    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
+        """Return the parts with a directory that hides everything below it, as after `rm -r d; mkdir d`."""
+        ...
+
     async def common_file(self, first: Tree, second: Tree) -> str:
         """Return the first path that is a regular file in both trees, without a leading slash; "" if there is none."""
         ...

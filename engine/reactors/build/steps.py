@@ -105,7 +105,7 @@ class Steps:
             case File():
                 return await self._file(operation, task)
             case Merge():
-                return (_merged([_tree(task.inputs, one.input) for one in operation.inputs]),)
+                return (await self._merge(operation, task),)
             case Diff():
                 return (await self._difference(operation, task),)
             case Restore():
@@ -114,10 +114,29 @@ class Steps:
                 )
         raise AssertionError("the solver fetches sources and solves nested builds")
 
+    async def _merge(self, operation: Merge, task: Task) -> Tree:
+        trees = [_tree(task.inputs, one.input) for one in operation.inputs]
+        upper_trees = [(*tree[:1], *await self._movable(tree, 1, task)) for tree in trees[1:]]
+        return _merged([*trees[:1], *upper_trees])
+
+    async def _movable(self, tree: Tree, start: int, task: Task) -> Tree:
+        """Return the parts of a tree from an index on, in a form that can lie on other parts.
+
+        An opaque directory would also hide their files. As in BuildKit, such a part is replaced by one that deletes
+        only what its own tree had.
+        """
+        parts = list(tree[start:])
+        opaque = await self._trees.opaque_parts(parts) if parts else frozenset()
+        for index in range(start, len(tree)):
+            if tree[index] in opaque:
+                parts[index - start] = task.new_part()
+                await self._trees.subtract(parts[index - start], tree[:index], tree[: index + 1])
+        return tuple(parts)
+
     async def _difference(self, operation: Diff, task: Task) -> Tree:
         lower, upper = (_tree(task.inputs, one.input if one else NONE) for one in (operation.lower, operation.upper))
         if upper[: len(lower)] == lower:
-            return upper[len(lower) :]
+            return await self._movable(upper, len(lower), task) if lower else upper
         await self._trees.subtract(part := task.new_part(), lower, upper)
         return (part,)
 

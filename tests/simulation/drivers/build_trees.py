@@ -123,6 +123,9 @@ class SimulatedBuildTrees(Port):
         ).encode()
         await self.write(part, {str(number): subjects.join(around) for number, around in enumerate(statements)})
 
+    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
+        return frozenset()
+
     async def common_file(self, first: Tree, second: Tree) -> str:
         return min(self._files(first).keys() & self._files(second).keys(), default="")
 

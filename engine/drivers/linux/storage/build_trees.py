@@ -304,6 +304,11 @@ class LinuxBuildTrees:
     async def common_file(self, first: Tree, second: Tree) -> str:
         return str(await self._run("common_file", {"trees": [self._overlay(first), self._overlay(second)]}))
 
+    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
+        layers = [Bind(self.directories((part,))[0]) for part in parts]
+        verdicts = await self._run("find_opaque", {"layers": layers})
+        return frozenset(part for part, is_opaque in zip(parts, verdicts, strict=True) if is_opaque)
+
     async def archive_time(self, part: Part) -> int:
         return int(await self._run("newest_in_archive", {"directory": self._overlay((part,))}))
 

@@ -69,6 +69,7 @@ TASKS = {
         _task("inspecting:list_entries", READ_TREES, *_SPILLING),
         _task("inspecting:attest_tree", READ_TREES, *_SPILLING),
         _task("inspecting:common_file", READ_TREES, *_SPILLING),
+        _task("inspecting:find_opaque", READ_LAYERS, *_SPILLING),
         _task("inspecting:newest_in_archive", READ_TREES, *_CODECS),
         _task("inspecting:subtract_tree", WRITE_LAYERS, *_SPILLING),
         _task("container_files:stat", READ_TREES, enter=ENTER_CONTAINER),

@@ -17,6 +17,7 @@ from typing import Any
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError
 from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.overlay_view import is_opaque
 from engine.drivers.linux.storage.rooted import Root, split, walk
 from engine.drivers.linux.storage.spilling import Table, sorted_names
 from engine.drivers.linux.storage.tar_reader import REGULAR, TarError, TarReader
@@ -84,6 +85,20 @@ def _regular_files(root: Root) -> Iterator[bytes]:
     fd = root.directory(b"")
     yield from (path for path, found in walk(fd, b"") if stat.S_ISREG(found.st_mode))
     os.close(fd)
+
+
+def find_opaque(fields: Fields) -> list[bool]:
+    """Return for each layer whether it has a directory that hides those below it. fields: layers."""
+    return [_has_opaque_directory(Root(layer)) for layer in fields["layers"]]
+
+
+def _has_opaque_directory(root: Root) -> bool:
+    fd = root.directory(b"")
+    try:
+        directories = (path for path, status in walk(fd, b"") if stat.S_ISDIR(status.st_mode))
+        return any(is_opaque(b"/proc/self/fd/%d/%s" % (fd, path)) for path in directories)
+    finally:
+        os.close(fd)
 
 
 def newest_in_archive(fields: Fields) -> int:
