@@ -238,6 +238,8 @@ services:
       args: {word: composed}
 """})  # fmt: skip
     done = engine.cli("compose", "--project-directory", str(tmp_path), "up", "--build", check=False)
+    if "requires buildx" in done.stderr:
+        pytest.skip("this Compose does not accept this buildx, which may not know its own version")
     assert "composed" in done.stdout + done.stderr
     engine.cli("compose", "--project-directory", str(tmp_path), "down")
 
