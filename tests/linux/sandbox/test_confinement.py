@@ -51,6 +51,10 @@ def tree(tmp_path: Path) -> Path:
     return tmp_path / "tree"
 
 
+def workers_below(pid: int) -> list[int]:
+    return [child for child in descendants(pid) if Path(f"/proc/{child}/comm").read_text() == "ishmael-worker\n"]
+
+
 async def run_code(launcher: Launcher, code: str, policy: Policy = MOST_RIGHTS, **fields: object) -> Any:
     """Landlock is off, so that the first fence is tested alone."""
     return await launcher.run(Task(f"{INTRUDER}:run_code", policy, (NO_LANDLOCK,)), {**fields, "code": code})
@@ -180,7 +184,7 @@ async def test_a_worker_that_reports_a_result_and_goes_on_is_dead_when_its_calle
     others = children()
     await run_code(launcher, "os.fork() or time.sleep(99); os.write(2, b'{\"result\": 1}\\n'); time.sleep(99)")
     (keeper,) = children() - others
-    assert len(descendants(keeper)) == 1
+    assert not workers_below(keeper)
 
 
 async def test_a_killed_fork_server_fails_its_tasks_and_is_replaced(launcher: Launcher) -> None:
@@ -216,9 +220,9 @@ def test_workers_and_their_cgroups_end_with_the_engine() -> None:
     with subprocess.Popen([sys.executable, "-c", ENGINE], stdout=subprocess.PIPE, cwd=ROOT) as engine:
         try:
             engine.stdout.readline()
-            keeper, server, worker = descendants(engine.pid)
+            (worker,) = workers_below(engine.pid)
             cgroup = PREFIX + Path(f"/proc/{worker}/cgroup").read_text().partition(PREFIX)[2].split()[0]
-            pidfds = [os.pidfd_open(pid) for pid in (worker, server, keeper)]
+            pidfds = [os.pidfd_open(pid) for pid in descendants(engine.pid)]
         finally:
             engine.kill()
     for pidfd in pidfds:

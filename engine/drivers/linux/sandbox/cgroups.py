@@ -36,9 +36,13 @@ class Cgroup:
 
     def create(self, memory_bytes: int, processes: int) -> None:
         """Create the cgroup and set its limits. Raises OSError."""
-        version, memory, pids = self._hierarchies
         for path in self._paths:
             os.mkdir(path)
+        self.set_limits(memory_bytes, processes)
+
+    def set_limits(self, memory_bytes: int, processes: int) -> None:
+        """Raises OSError."""
+        version, memory, pids = self._hierarchies
         if memory:
             _write(f"{memory}/{self._name}/{'memory.max' if version == 2 else 'memory.limit_in_bytes'}", memory_bytes)
         if pids:

@@ -13,6 +13,9 @@ from engine.drivers.linux.runtime.supervisor import kernel
 from engine.drivers.linux.sandbox import landlock
 from engine.drivers.linux.sandbox.protocol import Confinement, Mount
 
+_PR_CAPBSET_READ = 23
+_CAP_SETPCAP = 8
+
 
 def confine(confinement: Confinement, mounts: Sequence[Mount]) -> None:
     """Restrict this process for good. It must have one thread, and can import nothing afterwards.
@@ -31,7 +34,7 @@ def confine(confinement: Confinement, mounts: Sequence[Mount]) -> None:
     kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
     landlock.restrict(mounts, has_network=confinement["has_network"], tcp_ports=confinement["tcp_ports"])
     capabilities = confinement["capabilities"] & kernel.permitted_capabilities()
-    _limit_bounding_set(capabilities)
+    clear_bounding_set()
     if confinement["user"] is not None:
         uid, gid = confinement["user"]
         os.setgroups(())
@@ -49,14 +52,16 @@ def _lower_limit(kind: int, value: int) -> None:
     resource.setrlimit(kind, (value, value))
 
 
-def _limit_bounding_set(capabilities: int) -> None:
-    """Otherwise a program that root runs would get all capabilities again."""
+def clear_bounding_set() -> None:
+    """Keep programs that root runs from getting any capability. The process keeps its own. Idempotent."""
+    if not kernel.prctl(_PR_CAPBSET_READ, _CAP_SETPCAP):  # It is dropped last.
+        return
     for number in itertools.count():
-        if capabilities >> number & 1:
-            continue
         try:
-            kernel.prctl(kernel.PR_CAPBSET_DROP, number)
+            if number != _CAP_SETPCAP:
+                kernel.prctl(kernel.PR_CAPBSET_DROP, number)
         except OSError as error:
-            if error.errno == errno.EINVAL:  # after the last one
-                return
-            raise
+            if error.errno != errno.EINVAL:
+                raise
+            break  # The kernel knows no further capability.
+    kernel.prctl(kernel.PR_CAPBSET_DROP, _CAP_SETPCAP)

@@ -32,7 +32,7 @@ from engine.errors import Fault, PortError
 _logger = logging.getLogger(__name__)
 
 PIPE = subprocess.PIPE
-IDLE_S = 60.0
+IDLE_S = 600.0
 """How long the fork server stays after the last task."""
 _REPORT_BYTES_MAX = 64 << 20
 _CRASH_OUTPUT_BYTES = 2000

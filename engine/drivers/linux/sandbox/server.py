@@ -3,6 +3,8 @@
 It has the engine's privileges and never reads foreign bytes. It is process 1 of a PID namespace, so all workers die
 with it, and it exits when the engine's socket closes. Each worker is process 1 of a further namespace. That is also why
 a raw clone3 is safe here: libc caches the thread id, which is 1 before and after.
+
+One child is forked ahead of time and waits for the next task, because forking takes as long as a small task.
 """
 
 from __future__ import annotations
@@ -19,12 +21,15 @@ import signal
 import socket
 import sys
 import threading
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 from engine.drivers.linux.runtime.supervisor import kernel
 from engine.drivers.linux.sandbox.cgroups import PREFIX, Cgroup, Hierarchies, remove_unused
+from engine.drivers.linux.sandbox.confine import clear_bounding_set
 from engine.drivers.linux.sandbox.protocol import DESCRIPTORS_MAX, PACKET_BYTES_MAX, Exit, Launch
 from engine.drivers.linux.sandbox.worker import describe, run_task
+
+_WITH_NETWORK, _WITHOUT_NETWORK = b"1", b"0"
 
 
 def main(hierarchies: Hierarchies) -> None:
@@ -33,6 +38,7 @@ def main(hierarchies: Hierarchies) -> None:
     _set_name("ishmael-sandbox")
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("0")  # The engine's protection from the OOM killer is not meant for workers.
+    clear_bounding_set()
     kernel.unshare(kernel.CLONE_NEWPID)
     server = os.fork()
     if server == 0:
@@ -43,11 +49,20 @@ def main(hierarchies: Hierarchies) -> None:
     remove_unused(hierarchies, cgroup_prefix)
 
 
-class _Child(NamedTuple):
-    pid: int
-    pidfd: int
-    channel: int
-    cgroup: Cgroup
+class _Child:
+    """A worker, or the spare.
+
+    Attributes:
+        inbox: The socket on which it waits for its task.
+        channel: The engine's socket for its exit; None while it is the spare.
+    """
+
+    def __init__(self, pid: int, cgroup: Cgroup, inbox: socket.socket) -> None:
+        self.pid = pid
+        self.pidfd = kernel.pidfd_open(pid)
+        self.cgroup = cgroup
+        self.inbox = inbox
+        self.channel: int | None = None
 
 
 class _Server:
@@ -58,6 +73,7 @@ class _Server:
         self._poll = select.poll()
         self._children: dict[int, _Child] = {}
         """By pidfd and by channel."""
+        self._spare: _Child | None = None
 
     def run(self) -> None:
         """Serve until the engine has closed its socket."""
@@ -72,7 +88,8 @@ class _Server:
                 if child is not None and fd == child.pidfd:
                     self._reap(child)
                 elif child is not None:
-                    self._kill(child)
+                    self._forget(fd)
+                    os.kill(child.pid, signal.SIGKILL)
             if engine_events:
                 self._launch()
 
@@ -82,78 +99,109 @@ class _Server:
             _close(fds)
             return
         channel, *worker_fds = fds
-        cgroup = next(self._cgroups)
+        launch: Launch = json.loads(packet)
         try:
-            pid = self._fork(json.loads(packet), cgroup, worker_fds)
+            worker = self._hand_over(launch, worker_fds)
         except (OSError, ImportError) as error:
-            cgroup.remove()
             reason = describe(error) if isinstance(error, OSError) else str(error)
             _send_exit(channel, {"status": 1, "limit": "", "error": reason})
             return
         finally:
             _close(worker_fds)
-        child = _Child(pid, kernel.pidfd_open(pid), channel, cgroup)
-        for fd in (child.pidfd, channel):
-            self._children[fd] = child
-            self._poll.register(fd, select.POLLIN)
+        worker.channel = channel
+        self._watch(channel, worker)
+        with contextlib.suppress(OSError):  # The next task tries again, and gets the error.
+            self._spare = self._fork(launch)
 
-    def _fork(self, launch: Launch, cgroup: Cgroup, fds: list[int]) -> int:
-        for module in launch["modules"]:
-            importlib.import_module(module)
+    def _hand_over(self, launch: Launch, fds: list[int]) -> _Child:
+        """Give a task to the spare, or to a new child if the spare lacks a module."""
+        worker, self._spare = self._spare, None
+        if worker is not None and not all(module in sys.modules for module in launch["modules"]):
+            worker.inbox.close()
+            worker = None
+        if worker is None:
+            for module in launch["modules"]:
+                importlib.import_module(module)
+            worker = self._fork(launch)
+        with worker.inbox:
+            worker.cgroup.set_limits(launch["memory_bytes"], launch["processes"])
+            socket.send_fds(worker.inbox, [_WITH_NETWORK if launch["has_network"] else _WITHOUT_NETWORK], fds)
+        return worker
+
+    def _fork(self, launch: Launch) -> _Child:
         gc.freeze()  # A collection in the child would copy every page.
-        cgroup.create(launch["memory_bytes"], launch["processes"])
-        cgroup_fd = cgroup.open_for_clone()
-        try:
+        cgroup = next(self._cgroups)
+        with contextlib.ExitStack() as on_error, contextlib.ExitStack() as always:
+            on_error.callback(cgroup.remove)
+            cgroup.create(launch["memory_bytes"], launch["processes"])
+            cgroup_fd = cgroup.open_for_clone()
+            if cgroup_fd >= 0:
+                always.callback(os.close, cgroup_fd)
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            on_error.enter_context(ours)
+            always.enter_context(theirs)
             pid = kernel.clone3(kernel.CLONE_NEWPID, cgroup_fd)
             if pid == 0:
-                network = None if launch["has_network"] else self._empty_network
-                _become_worker(cgroup if cgroup_fd < 0 else None, network, fds)
-        finally:
-            if cgroup_fd >= 0:
-                os.close(cgroup_fd)
-        return pid
-
-    def _kill(self, child: _Child) -> None:
-        self._forget(child.channel)
-        os.kill(child.pid, signal.SIGKILL)
+                _become_worker(theirs, cgroup if cgroup_fd < 0 else None, self._empty_network)
+            child = _Child(pid, cgroup, ours)
+            on_error.pop_all()
+        self._watch(child.pidfd, child)
+        return child
 
     def _reap(self, child: _Child) -> None:
         self._forget(child.pidfd)
-        self._forget(child.channel)
         os.close(child.pidfd)
+        child.inbox.close()
         status = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
-        limit = child.cgroup.exceeded_limit() if status else ""
-        _send_exit(child.channel, {"status": status, "limit": limit, "error": ""})
+        if child is self._spare:
+            self._spare = None
+        if child.channel is not None:
+            self._forget(child.channel)
+            _send_exit(child.channel, {"status": status, "limit": child.cgroup.exceeded_limit(), "error": ""})
         child.cgroup.remove()
+
+    def _watch(self, fd: int, child: _Child) -> None:
+        self._children[fd] = child
+        self._poll.register(fd, select.POLLIN)
 
     def _forget(self, fd: int) -> None:
         if self._children.pop(fd, None) is not None:
             self._poll.unregister(fd)
 
 
-def _become_worker(cgroup: Cgroup | None, network: int | None, fds: list[int]) -> NoReturn:
+def _become_worker(inbox: socket.socket, cgroup: Cgroup | None, empty_network: int) -> NoReturn:
+    """Wait for a task and run it. cgroup: the one to join, unless this process was created in it."""
     status = 1
     try:
-        os.dup2(fds[2], 2)  # first, so that the engine sees errors
+        kernel.close_all_but({0, 1, 2, inbox.fileno(), empty_network})
+        os.dup2(1, 0)  # in place of the engine's socket
         if cgroup is not None:
             cgroup.join()
-        if network is not None:
-            kernel.setns(network, kernel.CLONE_NEWNET)
-        out_of_the_way = [fcntl.fcntl(fd, fcntl.F_DUPFD, len(fds)) for fd in fds]
-        for number, fd in enumerate(out_of_the_way):
-            os.dup2(fd, number)
-        kernel.close_all_but(set(range(len(fds))))
-        _set_name("ishmael-worker")
-        status = run_task()
+        network, fds, _, _ = socket.recv_fds(inbox, 1, DESCRIPTORS_MAX)
+        inbox.close()
+        if fds:
+            if network != _WITH_NETWORK:
+                kernel.setns(empty_network, kernel.CLONE_NEWNET)
+            _renumber(fds)
+            _set_name("ishmael-worker")
+            status = run_task()
     except BaseException as error:
         sys.excepthook(type(error), error, error.__traceback__)
     finally:
         os._exit(status)
 
 
+def _renumber(fds: list[int]) -> None:
+    """Make these the descriptors 0, 1, 2 and so on, and close all others."""
+    out_of_the_way = [fcntl.fcntl(fd, fcntl.F_DUPFD, len(fds)) for fd in fds]
+    for number, fd in enumerate(out_of_the_way):
+        os.dup2(fd, number)
+    kernel.close_all_but(set(range(len(fds))))
+
+
 def _set_name(name: str) -> None:
-    with open("/proc/self/comm", "w") as file:
-        file.write(name)
+    with open("/proc/self/comm", "wb", buffering=0) as file:
+        file.write(name.encode())
 
 
 def _create_network_namespace() -> int:
