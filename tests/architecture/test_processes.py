@@ -1,0 +1,52 @@
+"""Processes are started by the sandbox's launcher, or for a reason that is written down here."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+
+from tests.architecture.imports import modules, within
+
+LINUX = "engine.drivers.linux"
+SANDBOX = (f"{LINUX}.sandbox", f"{LINUX}.storage.tasks.git", f"{LINUX}.storage.forking")
+"""The launcher, and code that runs only inside a worker."""
+EXCEPTIONS = {
+    f"{LINUX}.runtime.connection": "starts the supervisor",
+    f"{LINUX}.runtime.supervisor": "creates containers, the copier and the log shipper",
+    f"{LINUX}.network.resolver_process": "it outlives the engine, so it confines itself with the same code",
+    f"{LINUX}.network.iptables": "changes the host's firewall",
+    f"{LINUX}.network.uplink": "slirp4netns connects a rootless engine to the host's network",
+    f"{LINUX}.apparmor": "loads the engine's own profile",
+    f"{LINUX}.host": "asks a configured OCI runtime for its features",
+    f"{LINUX}.process_table": "`ps` must see the host's processes",
+    f"{LINUX}.rootless": "runs the engine again in a user namespace",
+    f"{LINUX}.user_namespaces": "adds the user for userns-remap, and creates namespaces",
+    "engine.drivers.plugins.nri": "starts plugins that the administrator has installed",
+    "engine.eventlog.archive.keeper": "compresses the engine's own log",
+    "engine.daemon.restore": "syncs a restored backup",
+    "replay.segments": "verifies the engine's own log on several processors",
+}
+STARTING = frozenset(
+    """
+    Popen ProcessPoolExecutor check_call check_output clone3 clone_sibling execl execle execlp execv execve execvp
+    execvpe fork forkpty getoutput getstatusoutput open_process popen posix_spawn posix_spawnp run_process spawnl
+    spawnv spawnve spawnvp
+    """.split()
+)
+AMBIGUOUS = frozenset(
+    {"os.system", "subprocess.call", "subprocess.run", "multiprocessing.Process", "multiprocessing.Pool"}
+)
+
+
+def starts_process(tree: ast.AST) -> Iterator[bool]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and not (node.module or "").startswith(("engine", "replay")):
+            yield any(alias.name in STARTING or f"{node.module}.{alias.name}" in AMBIGUOUS for alias in node.names)
+        elif isinstance(node, ast.Attribute) and (node.attr in STARTING or ast.unparse(node) in AMBIGUOUS):
+            yield node.attr != "fork" or ast.unparse(node) == "os.fork"
+
+
+def test_every_process_is_sandboxed_or_has_a_reason() -> None:
+    starting = {name for name, path in modules().items() if any(starts_process(ast.parse(path.read_text())))}
+    assert {name for name in starting if not within(name, *SANDBOX, *EXCEPTIONS)} == set()
+    assert [name for name in EXCEPTIONS if not any(within(module, name) for module in starting)] == []
