@@ -9,7 +9,7 @@ SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/runtime/supervisor/runner
 PACKAGES := python3-venv busybox-static netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
 
-.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services stack crash-swarm guest hunt
+.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services stack stack-update crash-swarm guest hunt
 
 demo: setup
 	@$(BIN)/python scripts/demo.py
@@ -106,6 +106,10 @@ simulate-services: setup
 # A shop with nginx, Redis and PostgreSQL on four real engines, which fail under load. Needs root and apt; three minutes.
 stack: setup tools
 	$(BIN)/python -m tests.crash.stack
+
+# Updates 60 services of 5 replicas at once on five real engines, while a client asks one of them. Needs root.
+stack-update: setup tools
+	$(BIN)/python -m tests.crash.stack_update
 
 # Three and five real managers under load: 50 leaders killed, 10 partitions and a full disk for each. Needs root.
 crash-swarm: setup

@@ -142,6 +142,10 @@ class ReinstateTask(TaskCommand, frozen=True, kw_only=True):
     """Take back a provisional shutdown. Does nothing for any other task."""
 
 
+class ReportTaskWithdrawn(TaskCommand, frozen=True, kw_only=True):
+    """No node sends new connections to the task any more. Does nothing unless it `is_draining`."""
+
+
 class ReportTask(TaskCommand, frozen=True, kw_only=True):
     """Does nothing for a task of another node, and for a report that is repeated or late. node_id: "" if the task has
     no node yet."""
@@ -190,6 +194,13 @@ class TaskReinstated(Event, frozen=True, kw_only=True):
     at: int
 
 
+class TaskWithdrawn(Event, frozen=True, kw_only=True):
+    """All nodes have taken the task out of their load balancers, so it may be stopped."""
+
+    NAME: ClassVar[str] = "task.withdrawn"
+    at: int
+
+
 class TaskReported(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "task.reported"
     at: int
@@ -207,7 +218,9 @@ class TaskRemoved(Event, frozen=True, kw_only=True):
     at: int
 
 
-TaskEvent = TaskCreated | TaskAssigned | TaskWanted | TaskReinstated | TaskReported | TaskEnded | TaskRemoved
+TaskEvent = (
+    TaskCreated | TaskAssigned | TaskWanted | TaskReinstated | TaskWithdrawn | TaskReported | TaskEnded | TaskRemoved
+)
 
 
 class TaskStatus(enum.Enum):
@@ -228,6 +241,7 @@ TRANSITIONS: dict[tuple[TaskStatus, type[Event]], tuple[TaskStatus, str]] = {
     (_T.ASSIGNED, TaskReported): (_T.ASSIGNED, "node"),
     (_T.ASSIGNED, TaskWanted): (_T.ASSIGNED, "leader"),
     (_T.ASSIGNED, TaskReinstated): (_T.ASSIGNED, "leader"),
+    (_T.ASSIGNED, TaskWithdrawn): (_T.ASSIGNED, "leader"),
     (_T.ASSIGNED, TaskEnded): (_T.ENDED, "node, or the leader for a lost one"),
     (_T.ENDED, TaskWanted): (_T.ENDED, "leader"),
     (_T.ENDED, TaskRemoved): (_T.REMOVED, "reaper"),
@@ -260,6 +274,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     updated_at: int = 0
     seen_at: int = 0
     running_at: int = 0
+    is_withdrawn: bool = False
     provisional: bool = False
 
     @property
@@ -274,6 +289,11 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def serves(self) -> bool:
         """Whether it gets the connections to its service."""
         return self.is_wanted and self.is_running and not self.seen.is_unhealthy
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it is to be stopped, and some node may still send new connections to it."""
+        return self.is_running and not (self.is_wanted or self.provisional or self.is_withdrawn)
 
     @property
     def has_ended(self) -> bool:
@@ -321,6 +341,8 @@ def evolve(state: TaskState, event: TaskEvent) -> TaskState:
             return replace(state, volumes=event.volumes, seen=Observation(phase=Phase.ASSIGNED), seen_at=event.at)
         case TaskWanted():
             return replace(state, desired=event.desired, given_up=event.given_up, provisional=event.provisional)
+        case TaskWithdrawn():
+            return replace(state, is_withdrawn=True)
         case TaskReinstated():
             return replace(state, desired=Phase.RUNNING, provisional=False)
         case TaskReported() | TaskEnded():
@@ -332,7 +354,7 @@ def evolve(state: TaskState, event: TaskEvent) -> TaskState:
             assert_never(event)
 
 
-TaskCommands = CreateTask | AssignTask | WantTask | ReinstateTask | ReportTask | RemoveTask
+TaskCommands = CreateTask | AssignTask | WantTask | ReinstateTask | ReportTaskWithdrawn | ReportTask | RemoveTask
 
 
 def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
@@ -366,6 +388,8 @@ def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
             )
         case WantTask():
             return _want(state, command)
+        case ReportTaskWithdrawn():
+            return (TaskWithdrawn(at=at),) if state.is_draining else ()
         case ReinstateTask():
             return (TaskReinstated(at=at),) if state.provisional and state.occupies else ()
         case ReportTask(seen=seen):

@@ -27,6 +27,7 @@ import trio
 
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import Availability, ClusterID, NodeDescription, NodeID
+from engine.aggregates.values.service import TaskID
 from engine.drivers.ports.logs import LogQuery
 from engine.drivers.ports.peers import PeerGone as PeerGone
 from engine.raft.messages import AnyMessage, PeerID
@@ -189,6 +190,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Why the node cannot work: one of `engine.aggregates.node.PROBLEMS`, or ""."""
     advertise: str = ""
     """The `host:port` at which the node is reached as a manager."""
+    withdrawn: tuple[TaskID, ...] | None = None
+    """The draining tasks that are out of the node's load balancers; None from an earlier version."""
 
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):

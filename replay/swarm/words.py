@@ -12,7 +12,7 @@ from engine.aggregates.values.service import ServiceSpec
 BOOKKEEPING = (
     cluster.ClusterManagerAdded, cluster.ClusterManagerDropped, membership.ClusterChanged,
     membership.MembershipManagersChanged, service.ServiceTasksCounted, service.ServiceRevisionsDropped,
-    service.ServiceAllocated, membership.MembershipLogForked, node.NodeNumbered,
+    service.ServiceAllocated, membership.MembershipLogForked, node.NodeNumbered, task.TaskWithdrawn,
 )  # fmt: skip
 """Other events say the same."""
 _NODE = regexp.compile(r"\bnode ([0-9a-z]{25})\b")
@@ -97,6 +97,8 @@ def _of_services(event: Event) -> str:
             return f"created: {event.origin.reason}"
         case task.TaskReinstated():
             return "wanted again, because its node is back"
+        case task.TaskWithdrawn():
+            return "out of the load balancers of all nodes"
         case task.TaskAssigned():
             return f"assigned to node {event.node_id}"
         case task.TaskWanted():

@@ -189,12 +189,14 @@ def _of_service(
             names = _names(task, spec, views.nodes.get(task.node_id)) if task.is_wanted else ()
             backends.setdefault(network_id, []).append(Backend(task.node_id, addresses, names, serves))
     aliases = {network.target: network.aliases for network in service.spec.task_template.networks}
+    draining = tuple(task.id for task in views.tasks.of(service.id) if task.is_draining and task.node_id not in down)
     items: dict[str, BackendsItem | PortsItem] = {
         f"{key}/{service.id}": BackendsItem(
             network_id=key,
             names=(service.name, *aliases.get(key, ())),
             vips=service.vips.get(key, ()),
             backends=tuple(found),
+            draining=draining if key in service.vips else (),
         )
         for key, found in backends.items()
     }
@@ -202,7 +204,7 @@ def _of_service(
         subnets = tuple(
             pool.subnet for network in filter(None, map(views.networks.get, backends)) for pool in network.pools
         )
-        items[service.id] = _ports_item(service, ports, serving, subnets)
+        items[service.id] = replace(_ports_item(service, ports, serving, subnets), draining=draining)
     return items
 
 

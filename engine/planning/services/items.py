@@ -13,7 +13,7 @@ from engine.aggregates.task import TaskState
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.cluster_volume import CsiVolume
 from engine.aggregates.values.data_path import DataPeer
-from engine.aggregates.values.service import PortConfig, ServiceSpec
+from engine.aggregates.values.service import PortConfig, ServiceSpec, TaskID
 
 
 class _Item(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -68,12 +68,14 @@ class Backend(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BackendsItem(_Item, frozen=True, kw_only=True):
-    """Key: `<network>/<service>`. A service on one network. names: its own and its aliases. vips: none for dnsrr."""
+    """Key: `<network>/<service>`. A service on one network. names: its own and its aliases. vips: none for dnsrr.
+    draining: the tasks that wait until all nodes have put this item into force."""
 
     network_id: str
     names: tuple[str, ...]
     vips: tuple[str, ...]
     backends: tuple[Backend, ...]
+    draining: tuple[TaskID, ...] = ()
 
 
 class PortsItem(_Item, frozen=True, kw_only=True):
@@ -81,7 +83,8 @@ class PortsItem(_Item, frozen=True, kw_only=True):
     networks of its tasks. serving_ipv6: how many of them answer IPv6, by the place of a port.
 
     While an update changes the ports, a task keeps those of its own revision. former_targets: by revision and place,
-    where they differ; 0 if it lacks the port. serving_at: replaces `serving` at those places.
+    where they differ; 0 if it lacks the port. serving_at: replaces `serving` at those places. draining: see
+    `BackendsItem`.
     """
 
     ports: tuple[PortConfig, ...]
@@ -90,6 +93,7 @@ class PortsItem(_Item, frozen=True, kw_only=True):
     serving_ipv6: Mapping[str, Mapping[NodeID, int]] = {}
     former_targets: Mapping[int, Mapping[str, int]] = {}
     serving_at: Mapping[str, Mapping[NodeID, int]] = {}
+    draining: tuple[TaskID, ...] = ()
 
     def target_of(self, task: TaskState, port: PortConfig, *, ipv6: bool = False) -> int:
         """Return where a task takes the clients of a port; 0 if it does not."""
@@ -141,6 +145,11 @@ class Assigned:
 
     def all(self, kind: type[ItemT]) -> dict[str, ItemT]:
         return {key: item for key, item in self.items.items() if isinstance(item, kind)}
+
+    def draining(self) -> set[TaskID]:
+        """Return the tasks that wait until this node has taken them out of its load balancers."""
+        balancers = (item for item in self.items.values() if isinstance(item, BackendsItem | PortsItem))
+        return {task_id for item in balancers for task_id in item.draining}
 
     def awaited(self) -> list[tuple[str, str]]:
         """Return (secret id, task id) for each value that a plugin has still to give."""

@@ -93,7 +93,7 @@ class Agent:
         """Why there is no session, for users; "" if there is one."""
         self.unreachable = ""
         """Why the leader's entries do not arrive at this manager, as the leader of the present session says."""
-        self.condition = NodeCondition()
+        self.condition = NodeCondition(self.report_now)
 
     async def run(self) -> None:
         """Run until cancelled, or until `say_goodbye`."""
@@ -176,6 +176,7 @@ class Agent:
             managers=self._reported,
             problem=self.condition.problem,
             advertise=own.addresses.advertise,
+            withdrawn=self.condition.withdrawn,
         )
 
     async def _obey(self, frames: Frames, nursery: trio.Nursery) -> None:

@@ -1,27 +1,44 @@
-"""What the parts of a node have found out about its ability to work. Its heartbeats carry that to the leader."""
+"""What the parts of a node have found out about it. Its heartbeats carry that to the leader."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Collection
 
 import trio
 
 from engine.aggregates.node import NO_ASSIGNMENTS, STRANDED
+from engine.aggregates.values.service import TaskID
+from engine.reactors.services.waiting import Notifier
 
+WITHDRAWN_MAX = 200
+"""This many ids fit into a heartbeat."""
 ASSIGNMENTS_S = 25.0
 """How long a node that reaches the leader may be without assignments: enough to try five managers in vain."""
 
 
 class NodeCondition:
-    """The node's parts write the attributes, and its session reads them."""
+    """The node's parts write the attributes, and its session reads them. report_now: sends a heartbeat at once."""
 
-    def __init__(self) -> None:
+    def __init__(self, report_now: Callable[[], None]) -> None:
+        self._report_now = report_now
+        self.withdrawn: tuple[TaskID, ...] = ()
+        """The draining tasks that are out of this node's load balancers."""
+        self.withdrawals = Notifier()
+        """Notified when this node has withdrawn more tasks, and on the leader also when another one has."""
         self.assignments_lost_at = trio.current_time()
         """Infinite while a manager serves this node's assignments."""
         self.session_began_at = math.inf
         """Infinite while there is no session with the leader."""
         self.is_stranded = False
         """Whether the host has lost the address that the node advertises."""
+
+    def confirm(self, withdrawn: Collection[TaskID]) -> None:
+        """Replace `withdrawn`. If they are many, all nodes confirm the lowest ids first."""
+        before, self.withdrawn = self.withdrawn, tuple(sorted(withdrawn)[:WITHDRAWN_MAX])
+        if set(self.withdrawn).difference(before):
+            self._report_now()
+            self.withdrawals.notify()
 
     @property
     def problem(self) -> str:

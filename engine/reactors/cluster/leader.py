@@ -80,6 +80,7 @@ class LeaderDuties:
         nursery.start_soon(self._keep_members, name="members")
         nursery.start_soon(self._manager.sessions.watch, name="heartbeats")
         run_forever(nursery, "replication", self._watch_replication)
+        run_forever(nursery, "draining tasks", self._manager.sessions.release_drained)
         run_forever(nursery, "cluster volumes", self._manager.services.volumes.run)
         run_forever(nursery, "network plugins", self._manager.services.call_network_plugins)
         run_forever(nursery, "orders", self._manager.sessions.follow)

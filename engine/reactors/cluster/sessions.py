@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Rejected
+from engine.aggregates.decider import Command, Rejected
 from engine.aggregates.node import (
     LEFT,
     PROBLEMS,
@@ -25,12 +26,15 @@ from engine.aggregates.node import (
     ReportNodeDown,
     ReportNodeReady,
 )
+from engine.aggregates.task import ReportTaskWithdrawn
 from engine.aggregates.values.cluster import NodeDescription, NodeID
+from engine.aggregates.values.service import TaskID
 from engine.errors import PortError, ungrouped
 from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, Refused, Report
 from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.node_claims import NAME_LENGTH_MAX, presentable, without_foreign_identities
+from engine.planning.services.withdrawals import withdrawn_tasks
 from engine.planning.swarm import is_address
 from engine.printable import printable
 
@@ -49,6 +53,8 @@ REPORT_BYTES_MAX = 16 << 10
 BURST, REFILL_S = 30, 10.0
 """A node may cause this many events and certificates at once, and then one in this time: all managers keep them."""
 WATCH_S = 1.0
+GATHER_S = 0.05
+"""Between two looks at the tasks that nodes have withdrawn."""
 PERIOD_S_MIN = 0.1
 
 
@@ -60,6 +66,7 @@ class Sessions:
         self._heard: dict[NodeID, float] = {}
         self._known: dict[NodeID, tuple[str, ...]] = {}
         """By node, the managers that it has reported to know."""
+        self._withdrawn: dict[NodeID, frozenset[TaskID] | None] = {}
         self._last_warning = ""
         self._impostors: set[NodeID] = set()
         self._allowance = RateLimit(BURST, REFILL_S)
@@ -139,6 +146,9 @@ class Sessions:
         """Record a heartbeat that came from the IP address `remote`. Return whether the session is over."""
         self._heard[node_id] = trio.current_time()
         self._known[node_id] = tuple(each for each in self._manager_ids() if each in report.managers)
+        self._withdrawn[node_id] = None if report.withdrawn is None else frozenset(report.withdrawn)
+        if report.withdrawn:
+            self._manager.agent.condition.withdrawals.notify()
         at = self._manager.now_ns()
         if not self._manager.log.node.may_decide:
             return True
@@ -176,10 +186,10 @@ class Sessions:
             logger.warning("node %s reports the WireGuard key or the CSI id of another node, which keeps it", node.id)
         return description
 
-    async def _execute(self, command: ReportNodeReady | ReportNodeDown | MoveNode) -> None:
+    async def _execute(self, *commands: Command) -> None:
         """If a report cannot be recorded now, the next heartbeat repeats it."""
         with contextlib.suppress(Rejected, PortError):
-            await self._manager.duties.execute(command, correlation="session")
+            await self._manager.duties.execute(*commands, correlation="session")
 
     # -- all of them ---------------------------------------------------------------------------------------------------
 
@@ -212,6 +222,20 @@ class Sessions:
         finally:
             for session in self._open:
                 session.end()
+
+    async def release_drained(self) -> None:
+        """While this manager is the leader, record each task that all nodes have taken out of their load balancers."""
+        manager, own = self._manager, self._manager.agent.condition
+        while True:
+            changed, began = own.withdrawals.next, trio.current_time()
+            confirmations = {**self._withdrawn, manager.node_id: own.withdrawn}
+            at = manager.now_ns()
+            if task_ids := withdrawn_tasks(manager.views, confirmations):
+                await self._execute(*(ReportTaskWithdrawn(task_id=task_id, at=at) for task_id in task_ids))
+            # A node that has not confirmed may go down meanwhile.
+            with trio.move_on_after(WATCH_S if any(confirmations.values()) else math.inf):
+                await changed.wait()
+            await trio.sleep_until(began + GATHER_S)
 
     async def watch(self) -> None:
         """While this manager is the leader, report nodes that do not respond. After a change of leader, each has three

@@ -49,10 +49,13 @@ from engine.reactors.services.ipv6_listeners import Ipv6Listeners
 from engine.reactors.services.node_volumes import OWNER, NodeVolumes
 from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import ROUTES, Router
+from engine.reactors.services.waiting import Notifier
 from engine.reactors.tasks import KeyedTasks
 
-DRAIN_S = 2.0
-"""Between a task's removal from the load balancers and its stop signal: all nodes learn of it, and requests finish."""
+WITHDRAWAL_S = 20.0
+"""A task that is to be stopped waits at most this long for other nodes to take it out of their load balancers."""
+REQUESTS_S = 2.0
+"""Between that and its stop signal, for the requests that it has already got."""
 PREPARING_MAX = 8
 REGISTRY_S = 5.0
 """A task whose image is here waits this long for the first answer of its registry."""
@@ -79,6 +82,7 @@ class Executor:
         self._report = report
         self._files = context.ports.swarm().files
         self._assigned: Assigned | None = None
+        self._reassigned = Notifier()
         self._preparing: dict[TaskID, trio.CancelScope] = {}
         self._rejections: dict[TaskID, str] = {}
         self._lacking_secrets: set[str] = set()
@@ -89,6 +93,7 @@ class Executor:
 
     def assign(self, assigned: Assigned) -> None:
         before, self._assigned = self._assigned, assigned
+        self._reassigned.notify()
         tasks, earlier = assigned.all(TaskItem), before.all(TaskItem) if before is not None else {}
         changed = {key for key in tasks.keys() | earlier.keys() if tasks.get(key) != earlier.get(key)}
         waited, self._lacking_secrets = self._lacking_secrets, {task_id for _, task_id in assigned.awaited()}
@@ -143,7 +148,8 @@ class Executor:
         is_over = task.has_ended or not task.is_wanted
         if container.alive:
             if container.stop is None and (is_over or container.health.status is HealthStatus.UNHEALTHY):
-                await trio.sleep(DRAIN_S if is_over and item.is_balanced and task.is_running else 0)
+                if is_over and item.is_balanced and task.is_running:
+                    await self._drain(task_id)
                 await _stop(self._context, task_id)
         elif seen.phase.is_end:
             self._files.discard(task_id)
@@ -156,6 +162,14 @@ class Executor:
                 self.look_at(task_id)
             finally:
                 del self._preparing[task_id]
+
+    async def _drain(self, task_id: TaskID) -> None:
+        """Return when a task gets no new connections, and has had time for its last ones."""
+        with trio.move_on_after(WITHDRAWAL_S):
+            while self._assigned and (item := self._assigned.get(TaskItem, task_id)) and item.task.is_draining:
+                await self._reassigned.next.wait()
+        await self._router.ready(())
+        await trio.sleep(REQUESTS_S)
 
     def _observe(self, task: TaskState, container: ContainerState) -> Observation:
         exists = container.status is not Status.ABSENT

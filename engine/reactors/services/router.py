@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 import msgspec
@@ -19,6 +19,7 @@ from engine.aggregates.decider import Rejected
 from engine.aggregates.values.cluster import NodeID
 from engine.aggregates.values.data_path import DataPath
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.aggregates.values.service import TaskID
 from engine.drivers.ports.network import NameRecord
 from engine.errors import PortError
 from engine.planning.services.items import Assigned, NetworkItem, PortsItem, RouteItem, TaskItem
@@ -41,7 +42,16 @@ logger = logging.getLogger("ishmael.swarm")
 
 
 class Router:
-    def __init__(self, context: ReactorContext, network: ContainerNetwork, node_id: NodeID) -> None:
+    """confirm: called with the draining tasks that no rule of this node leads to any more."""
+
+    def __init__(
+        self,
+        context: ReactorContext,
+        network: ContainerNetwork,
+        node_id: NodeID,
+        confirm: Callable[[Collection[TaskID]], None] = lambda _: None,
+    ) -> None:
+        self._confirm = confirm
         self._context = context
         self._network = network
         self._node_id = node_id
@@ -107,6 +117,7 @@ class Router:
             elif remembered is not None:
                 await self._route(remembered)
             await self._balance()
+            self._confirm(self.in_force.draining())
             with trio.move_on_at(
                 check_at if self._creation_errors or self._applied != DataPath() else math.inf
             ) as quiet:

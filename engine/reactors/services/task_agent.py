@@ -79,7 +79,7 @@ class TaskAgent:
         self._support = support
         self._managers = managers
         self._changed = Notifier()
-        self.router = Router(context, support.network, node_id)
+        self.router = Router(context, support.network, node_id, condition.confirm)
         self._volumes = NodeVolumes(context, self._changed)
         self._tasks: dict[str, TaskItem] = {}
         self._by_container: dict[str, TaskID] = {}

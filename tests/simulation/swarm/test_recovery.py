@@ -411,3 +411,28 @@ async def test_a_node_that_comes_back_keeps_the_tasks_that_have_no_replacement(s
     views = manager.manager.views
     assert (len(worker.machine.begun), len(worker.machine.processes), len(manager.machine.processes)) == (3, 2, 3)
     assert [task.serves for task in views.tasks.of(views.services.find("pinned").id)] == [True]
+
+
+@given(1, 2)
+async def test_a_task_is_stopped_only_when_the_rules_of_all_nodes_have_lost_it(swarm: Swarm) -> None:
+    manager, worker, slow = swarm.hosts
+    template = {
+        "ContainerSpec": {"Image": IMAGE, "Args": FOREVER.words},
+        "Placement": {"Constraints": ["node.hostname==host2"]},
+    }
+    spec = {"Name": "web", "TaskTemplate": template, "EndpointSpec": {"Ports": [{"TargetPort": 80}]}}
+    await must(manager, "POST", "/services/create", spec)
+    await trio.sleep(2)
+    overlays, kernel_is_done = slow.machine.swarm.overlays, trio.Event()
+
+    async def apply(path: object) -> dict:
+        await kernel_is_done.wait()
+        return {}
+
+    with patch.object(overlays, "apply", apply):
+        await must(manager, "POST", "/services/web/update?version=1", spec | {"Mode": {"Replicated": {"Replicas": 0}}})
+        await trio.sleep(10)
+        assert len(worker.machine.processes) == 1
+        kernel_is_done.set()
+        await trio.sleep(3)
+    assert not worker.machine.processes
