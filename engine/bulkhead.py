@@ -16,6 +16,8 @@ from contextlib import contextmanager
 
 import trio
 
+from engine.errors import Fault, PortError
+
 logger = logging.getLogger("ishmael.bulkhead")
 RETRY_S_MIN, RETRY_S_MAX = 0.1, 30.0
 LOGGED_AGAIN_AT = frozenset(10**power for power in range(1, 10))
@@ -68,7 +70,9 @@ class Bulkhead:
         cause = _cause(failure)
         self._seen[cause] += 1
         count = self._seen[cause]
-        if count == 1:
+        if count == 1 and isinstance(failure, PortError) and failure.fault is Fault.DISK_FULL:
+            logger.error("%s: %s", self._part, failure.message)
+        elif count == 1:
             logger.error("%s: unexpected error, continuing", self._part, exc_info=failure)
         elif count in LOGGED_AGAIN_AT:
             logger.error("%s: %s, for the %dth time", self._part, cause, count)

@@ -110,6 +110,10 @@ class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
     recovering: bool
 
 
+class ReportDiskRecovered(MembershipCommand, frozen=True, kw_only=True):
+    full_at: int
+
+
 class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
     at: int
 
@@ -185,6 +189,13 @@ class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
     recovering: bool
 
 
+class MembershipDiskRecovered(Event, frozen=True, kw_only=True):
+    """This node's disk had been full since `full_at`, which could not be recorded then."""
+
+    NAME: ClassVar[str] = "membership.disk_recovered"
+    full_at: int
+
+
 class MembershipLeft(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "membership.left"
     at: int
@@ -211,6 +222,7 @@ MembershipEvent = (
     | MembershipLogForked
     | MembershipQuorumChanged
     | MembershipRecoveryChanged
+    | MembershipDiskRecovered
     | MembershipLeft
     | ClusterChanged
 )
@@ -230,6 +242,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipQuorumChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipRecoveryChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipDiskRecovered): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
 }
@@ -287,6 +300,8 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
             return replace(state, quorum_lost_at=0 if event.regained else event.lost_at)
         case MembershipRecoveryChanged():
             return replace(state, recovering=event.recovering)
+        case MembershipDiskRecovered():
+            return state
         case MembershipLeft():
             return MembershipState()
         case _:
@@ -302,6 +317,7 @@ MembershipCommands = (
     | ReportLogForked
     | ReportQuorum
     | ReportRecovery
+    | ReportDiskRecovered
     | LeaveCluster
     | ReportClusterChange
 )
@@ -333,6 +349,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             return (quorum,) if bool(lost_at) != bool(state.quorum_lost_at) else ()
         case ReportRecovery(recovering=recovering):
             return (MembershipRecoveryChanged(recovering=recovering),) if recovering != state.recovering else ()
+        case ReportDiskRecovered():
+            return (MembershipDiskRecovered(full_at=command.full_at),)
         case LeaveCluster():
             return (MembershipLeft(at=command.at),)
         case ReportClusterChange():

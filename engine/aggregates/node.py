@@ -23,7 +23,8 @@ SILENT = "heartbeat failure"
 """Reasons why a node is down."""
 NO_ASSIGNMENTS = "it reaches no manager that can tell it its tasks"
 STRANDED = "its host no longer has the address that it advertises"
-PROBLEMS = frozenset({NO_ASSIGNMENTS, STRANDED})
+DISK_FULL = "it cannot write to its disk: no space left on device"
+PROBLEMS = frozenset({NO_ASSIGNMENTS, STRANDED, DISK_FULL})
 """Further reasons, which a node reports itself: it sends heartbeats, but cannot work."""
 
 
@@ -227,6 +228,11 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """In the routing mesh; 0 until the cluster has a service."""
     unreachable: str = ""
     """Why the leader's entries do not arrive at this manager; "" if they do."""
+
+    @property
+    def runs_tasks(self) -> bool:
+        """Whether its running tasks count as running. A full disk stops no process."""
+        return self.status is not NodeStatus.DOWN or self.message == DISK_FULL
 
     @property
     def is_silent(self) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import errno
 import hmac
 import os
 from pathlib import Path
@@ -95,7 +96,8 @@ class KeyFile:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             _replace(self._path, msgspec.msgpack.encode(_File(bool(unlock_key), plain)))
         except OSError as error:
-            raise PortError("store the cluster's keys", f"{self._path}: {error.strerror}") from error
+            fault = Fault.DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else Fault.SYSTEM
+            raise PortError("store the cluster's keys", f"{self._path}: {error.strerror}", fault=fault) from error
 
 
 class Sealer:

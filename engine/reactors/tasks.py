@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import trio
 
-from engine.errors import PortError
+from engine.errors import Fault, PortError
 
 logger = logging.getLogger("ishmael.reactors")
 T = TypeVar("T")
@@ -75,7 +75,7 @@ class KeyedTasks:
         try:
             await work()
         except PortError as error:
-            if not error.retriable:
+            if not (error.retriable or error.fault is Fault.DISK_FULL):
                 logger.exception("work %r failed", key)
             else:
                 logger.warning("task %r failed and will be repeated: %s", key, error.message)

@@ -56,6 +56,8 @@ def of_swarm(event: Event) -> str:
             return f"down: {event.message}"
         case node.NodeMoved():
             return f"advertises {event.address} now"
+        case membership.MembershipDiskRecovered():
+            return "can write to its disk again"
         case membership.MembershipMoved():
             return f"advertises {event.addresses.advertise} to its swarm now"
         case node.NodeReplicationChanged():

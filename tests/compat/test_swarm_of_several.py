@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import socket
+import subprocess
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
+from tests.support.services import create, remove_all, running
 from tests.support.swarm import Hosts, node_id, nodes, running_hosts
 
 pytestmark = pytest.mark.root
@@ -232,3 +235,24 @@ def test_who_may_not_join(hosts: Hosts) -> None:
         assert words in done.stderr, done.stderr
     assert json.loads(other.out("info", "--format", "{{json .Swarm}}"))["LocalNodeState"] == "inactive"
     assert len(nodes(manager)) == 1
+
+
+def test_a_worker_with_a_full_disk_is_down_and_logs_no_traceback() -> None:
+    with running_hosts(2) as pair, contextlib.ExitStack() as undo:
+        manager, worker = pair.engines
+        worker.stop()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "small", str(worker.data_root)], check=True)
+        undo.callback(subprocess.run, ["umount", "-l", str(worker.data_root)], check=True)
+        worker.start()
+        worker.load_busybox()
+        pair.make_swarm(1)
+        ballast = worker.data_root / "ballast"
+        subprocess.run(["dd", "if=/dev/zero", f"of={ballast}", "bs=64k"], capture_output=True, check=False)
+        create(manager, "web", "--constraint", "node.role==worker", "--restart-delay", "1s", "-p", "80:80")
+        manager.wait_for(lambda: "no space left" in nodes(manager)[1]["Status"].get("Message", ""))
+        assert nodes(manager)[1]["Status"]["State"] == "down"
+        assert "no space left" in worker.json("/info")["Swarm"]["Error"]
+        ballast.unlink()
+        running(manager, "web", 1)
+        remove_all(manager, worker)
+        worker.stop()

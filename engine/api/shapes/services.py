@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.node import NodeStatus
 from engine.aggregates.service import ServiceState
 from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import Phase, TaskState, container_of
@@ -82,7 +81,7 @@ class ServiceShapes:
         if mode.replicated_job is not None:
             desired = min(desired - completed, mode.replicated_job.max_concurrent or desired)
         hosts = (nodes.get(task.node_id) for task in tasks if task.is_running)
-        running = sum(node is not None and node.status is not NodeStatus.DOWN for node in hosts)
+        running = sum(node is not None and node.runs_tasks for node in hosts)
         return {"RunningTasks": running, "DesiredTasks": max(0, desired), "CompletedTasks": completed}
 
     def task(self, state: TaskState, service: ServiceState) -> Shape:

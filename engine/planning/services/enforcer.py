@@ -62,7 +62,7 @@ def _objection(draft: Draft, task: TaskState) -> str:
     node = draft.views.nodes.get(task.node_id)
     if node is None:
         return "its node was removed"
-    if is_lost(draft, node):
+    if is_lost(draft, node) and not (task.is_running and node.runs_tasks):
         return f"its node is down: {node.message}"
     if node.spec.availability is Availability.DRAIN:
         return "its node is drained"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from engine.aggregates.node import NO_ASSIGNMENTS, STRANDED
+from engine.aggregates.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
 from engine.aggregates.values.service import TaskID
 from engine.reactors.services.waiting import Notifier
 
@@ -32,6 +32,7 @@ class NodeCondition:
         """Infinite while there is no session with the leader."""
         self.is_stranded = False
         """Whether the host has lost the address that the node advertises."""
+        self.is_disk_full = False
 
     def confirm(self, withdrawn: Collection[TaskID]) -> None:
         """Replace `withdrawn`. If they are many, all nodes confirm the lowest ids first."""
@@ -45,5 +46,7 @@ class NodeCondition:
         """Why the node cannot work; "" if it can. Time without a leader does not count, as nobody gets assignments."""
         if self.is_stranded:
             return STRANDED
+        if self.is_disk_full:
+            return DISK_FULL
         waited_s = trio.current_time() - max(self.assignments_lost_at, self.session_began_at)
         return NO_ASSIGNMENTS if waited_s > ASSIGNMENTS_S else ""

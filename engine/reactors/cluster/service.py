@@ -55,6 +55,7 @@ from engine.planning.swarm import (
 )
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster import restoring
+from engine.reactors.cluster.disk_watch import watch_disk
 from engine.reactors.cluster.folder import ClusterFolder
 from engine.reactors.cluster.ids import new_cluster_id, new_history, new_node_id, new_peer
 from engine.reactors.cluster.moving import current_addresses, is_stranded
@@ -604,6 +605,10 @@ class SwarmService:
                     run_forever(nursery, "tasks", tasks.run)
                     run_forever(nursery, "description", partial(description.run, part.describe_again))
                     run_forever(nursery, "addresses", partial(self._watch_addresses, part))
+                    data_root, condition = self._folder.path.parent, part.agent.condition
+                    run_forever(
+                        nursery, "disk", partial(watch_disk, self._context, data_root, condition, part.describe_again)
+                    )
                     started, self.guests, self.router = True, tasks.guests, tasks.router
                     task_status.started()
                     await self._stopping.wait()

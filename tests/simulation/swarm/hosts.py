@@ -234,7 +234,12 @@ def on_hosts(random: Random) -> Iterator[None]:
             await trio.sleep(random.random() * host.disk_s)
         return result
 
+    async def lacks_space(_path: Path) -> bool:
+        await trio.lowlevel.checkpoint()
+        return CURRENT.get()._faults.disk.full
+
     with (
+        patch("engine.reactors.cluster.disk_watch._lacks_space", lacks_space),
         patch.object(ClusterRecorder, "_transaction", faulty_transaction),
         patch.object(LogFile, "write", slow_write),
         patch("trio.to_thread.run_sync", in_thread),

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import NO_ASSIGNMENTS, STRANDED
+from engine.aggregates.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
 from engine.errors import PortError
 from engine.planning.swarm import AddressWishes
 from engine.reactors.services.manager_side import RemoteManagers
@@ -436,3 +436,18 @@ async def test_a_task_is_stopped_only_when_the_rules_of_all_nodes_have_lost_it(s
         kernel_is_done.set()
         await trio.sleep(3)
     assert not worker.machine.processes
+
+
+@given(1, 1)
+async def test_a_node_with_a_full_disk_says_so_keeps_its_tasks_and_gets_no_more(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy(manager, "old", {"Replicated": {"Replicas": 2}})
+    await trio.sleep(2)
+    worker.fill_disk()
+    await deploy(manager, "new", {"Replicated": {"Replicas": 2}})
+    await trio.sleep(30)
+    assert ((await listed(manager))["host2"], worker.status.error) == ("down", DISK_FULL)
+    assert [len(host.machine.processes) for host in swarm.hosts] == [3, 1]
+    swarm.heal()
+    await swarm.come_to_rest()
+    assert len(worker.machine.processes) == len(worker.machine.begun) == 1
