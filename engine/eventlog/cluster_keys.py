@@ -43,12 +43,11 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
     retired: tuple[int, ...] = ()
     """The Raft members whose certificates this node refuses."""
     tunnel: bytes = b""
-    """See `tunnel_key`; b"" until the node's first key is replaced."""
+    """See `tunnel_key`; only earlier versions have stored one."""
 
     @property
     def tunnel_key(self) -> bytes:
-        """The private key for encrypted networks. It follows from the node's first key, and outlives it, so that a
-        renewal interrupts no traffic."""
+        """The private key for encrypted networks. It follows from the node's key, so each renewal replaces it."""
         return self.tunnel or hmac.digest(self.node, b"WireGuard", "sha256")
 
     def __repr__(self) -> str:

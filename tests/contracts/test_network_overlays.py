@@ -199,6 +199,24 @@ async def test_a_node_without_a_container_on_a_network_cannot_send_into_it(encry
                 assert bool(select.select([server], [], [], 30 if arrives else 0.2)[0]) == arrives
 
 
+async def test_a_new_key_is_used_when_the_other_nodes_know_it() -> None:
+    if not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        await world.serve_tcp(far.fd, 80)
+
+        async def connect() -> None:
+            there, back = near.path_to(far, True), far.path_to(near, True)
+            assert await near.overlays.apply(there) == await far.overlays.apply(back) == {}
+            assert await world.ask_tcp(near.fd, "10.0.1.2", 80, within_s=30) == "80 10.0.1.1"
+
+        await connect()
+        new_key = await near.overlays.use_key(os.urandom(32))
+        await connect()
+        near.peer = replace(near.peer, key=new_key)
+        await connect()
+
+
 def tunneled(vni: int, mac: str, source: str, target: str) -> bytes:
     """Return VXLAN around an empty datagram to port 53."""
     head, addresses = bytes.fromhex("4500001c000000004011"), socket.inet_aton(source) + socket.inet_aton(target)

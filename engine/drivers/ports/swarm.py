@@ -15,7 +15,7 @@ class Overlays(Protocol):
 
     async def use_key(self, private_key: bytes) -> bytes:
         """Set this node's key for encrypted networks, 32 bytes. Return the public one; b"" if the kernel cannot
-        encrypt."""
+        encrypt. The previous key stays in use as long as `DataPath.own` names it, because the other nodes then do."""
         ...
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:

@@ -15,6 +15,7 @@ from engine.drivers.ports.plugins import VOLUME
 from engine.errors import PortError
 from engine.planning.swarm import own_data_address
 from engine.reactors.base import ReactorContext
+from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.services.waiting import log_grows
 
 REGISTER_S = 0.1
@@ -50,6 +51,15 @@ class SelfDescription:
     async def use_key(self, private_key: bytes) -> None:
         """Set the key for encrypted networks, and describe its public half."""
         self._tunnel_key = await self._context.ports.swarm().overlays.use_key(private_key)
+
+    async def follow_key(self, identity: NodeIdentity, report: Callable[[], None]) -> None:
+        """Replace the key for encrypted networks whenever the node's certificate is renewed, until cancelled."""
+        while True:
+            renewed, before = identity.changed, self._tunnel_key
+            await self.use_key(identity.keys.tunnel_key)
+            if self._tunnel_key != before:
+                report()
+            await renewed.wait()
 
     async def run(self, report: Callable[[], None]) -> None:
         """Until cancelled. report: sends the node's description to the leader now."""

@@ -105,7 +105,7 @@ class NodeIdentity:
         async with self._lock:
             keys = replace(self.keys, roots=roots, retired=retired or self.keys.retired)
             if certificate and certificates.is_for_key(certificate, self._next_key):
-                keys = replace(keys, node=self._next_key, certificate=certificate, tunnel=keys.tunnel_key)
+                keys = replace(keys, node=self._next_key, certificate=certificate, tunnel=b"")
             await self._write(keys, self.unlock_key)
         if certificate:
             self._renewed_at = utc(self._context.clock.now_ns())

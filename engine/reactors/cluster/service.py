@@ -605,6 +605,8 @@ class SwarmService:
                     run_forever(nursery, "tasks", tasks.run)
                     run_forever(nursery, "description", partial(description.run, part.describe_again))
                     run_forever(nursery, "addresses", partial(self._watch_addresses, part))
+                    identity = part.agent.identity
+                    run_forever(nursery, "tunnel key", partial(description.follow_key, identity, part.describe_again))
                     data_root, condition = self._folder.path.parent, part.agent.condition
                     run_forever(
                         nursery, "disk", partial(watch_disk, self._context, data_root, condition, part.describe_again)

@@ -95,6 +95,7 @@ async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_p
     )
     for reply in (certificate, old.certificate, b"rubbish"):
         await identity.take(old.roots, reply)
-        assert (identity.keys.certificate, identity.keys.tunnel_key) == (certificate, old.tunnel_key)
+        assert identity.keys.certificate == certificate
+        assert identity.keys.tunnel_key != old.tunnel_key
         assert certificates.is_for_key(certificate, identity.keys.node)
     assert not certificates.is_for_key(certificate, old.node)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Collection, Mapping, Sequence
 
 import trio
@@ -18,7 +19,7 @@ class SimulatedOverlays:
 
     async def use_key(self, private_key: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
-        return b""
+        return hashlib.sha256(private_key).digest()
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:
         await trio.lowlevel.checkpoint()

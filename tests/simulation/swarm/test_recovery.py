@@ -451,3 +451,21 @@ async def test_a_node_with_a_full_disk_says_so_keeps_its_tasks_and_gets_no_more(
     swarm.heal()
     await swarm.come_to_rest()
     assert len(worker.machine.processes) == len(worker.machine.begun) == 1
+
+
+@given(1, 1)
+async def test_a_rotation_of_the_root_replaces_the_keys_of_encrypted_networks(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await must(manager, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Options": {"encrypted": ""}})
+    await deploy(manager, "each", GLOBAL, Networks=[{"Target": "net"}])
+
+    async def keys() -> set[bytes]:
+        await trio.sleep(10)
+        here, there = (host.machine.swarm.overlays.path for host in swarm.hosts)
+        assert (here.peers, there.peers) == ((there.own,), (here.own,))
+        return {here.own.key, there.own.key}
+
+    before = await keys()
+    await swarm.rotate("root", manager)
+    assert len(before | await keys()) == 4
+    assert len(worker.machine.begun) == 1

@@ -66,8 +66,10 @@ class LinuxOverlays:
     async def use_key(self, private_key: bytes) -> bytes:
         if not await self._kernel.links.call(wireguard_family):
             return b""
-        self._wire = WireGuardLink(self._kernel.route, private_key)
-        return X25519PrivateKey.from_private_bytes(private_key).public_key().public_bytes_raw()
+        public_key = X25519PrivateKey.from_private_bytes(private_key).public_key().public_bytes_raw()
+        self._wire = self._wire or WireGuardLink(self._kernel.route)
+        await self._kernel.links.call(partial(self._wire.add_key, public_key, private_key))
+        return public_key
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:
         problems = await self._kernel.links.call(lambda: self._apply(path))

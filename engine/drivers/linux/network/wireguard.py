@@ -1,6 +1,6 @@
 """The WireGuard device through which the tunnels of encrypted networks run. On the link thread; raises OSError.
 
-Each node has its own key, and the cluster's log has the public ones. There is no shared secret, and nothing to rotate.
+Each node has its own key, and the cluster's log has the public ones. There is no shared secret.
 Source: linux/wireguard.h.
 """
 
@@ -39,11 +39,18 @@ def wireguard_family() -> int:
 
 
 class WireGuardLink:
-    def __init__(self, route: socket.socket, private_key: bytes) -> None:
+    def __init__(self, route: socket.socket) -> None:
         self._route = route
-        self._private_key = private_key
+        self._private_keys: dict[bytes, bytes] = {}
+        """By public key, the newest last."""
+        self._private_key = b""
         self._index = 0
         self._peers: frozenset[DataPeer] = frozenset()
+
+    def add_key(self, public_key: bytes, private_key: bytes) -> None:
+        """Replace this node's key. The one in use stays until `ensure` gets a path that names another."""
+        in_use = {public: private for public, private in self._private_keys.items() if private == self._private_key}
+        self._private_keys = {**in_use, public_key: private_key}
 
     def ensure(self, path: DataPath, mtu: int) -> None:
         """Sessions with peers that stay are not interrupted, also after a restart of the engine."""
@@ -52,18 +59,19 @@ class WireGuardLink:
             netlink.transact(route, [links.new_link(WIRE_LINK, "wireguard")])
         index, peers = links.index_of(route, WIRE_LINK), frozenset(peer for peer in path.peers if peer.key)
         known = self._peers if index == self._index else frozenset()
-        if index != self._index or peers != known:
-            self._configure(path.port + 1, known - peers, peers - known)
+        private_key = self._private_keys.get(path.own.key) or next(reversed(self._private_keys.values()))
+        if (index, peers, private_key) != (self._index, known, self._private_key):
+            self._configure(private_key, path.port + 1, known - peers, peers - known)
         address = links.new_address(index, wire_address(path.own.number), _SUBNET_BITS)
         transact_unless(route, [links.set_link(index, mtu=mtu, up=True), address], errno.EEXIST)
-        self._index, self._peers = index, peers
+        self._index, self._peers, self._private_key = index, peers, private_key
 
-    def _configure(self, port: int, gone: Iterable[DataPeer], new: Iterable[DataPeer]) -> None:
+    def _configure(self, private_key: bytes, port: int, gone: Iterable[DataPeer], new: Iterable[DataPeer]) -> None:
         def of_peer(peer: DataPeer, *attributes: tuple[str, object]) -> links.Attributes:
             return [("WGDEVICE_A_PEERS", [{"attrs": [("WGPEER_A_PUBLIC_KEY", b64encode(peer.key)), *attributes]}])]
 
         changes: list[links.Attributes] = [
-            [("WGDEVICE_A_PRIVATE_KEY", b64encode(self._private_key)), ("WGDEVICE_A_LISTEN_PORT", port)]
+            [("WGDEVICE_A_PRIVATE_KEY", b64encode(private_key)), ("WGDEVICE_A_LISTEN_PORT", port)]
         ]
         changes += [of_peer(peer, ("WGPEER_A_FLAGS", wireguard.WGPEER_F_REMOVE_ME)) for peer in gone]
         for peer in new:
