@@ -138,6 +138,15 @@ def test_restarts_follow_the_policy(model: ModelSwarm, policy: dict, made: int) 
     assert model.images() == ["v1"]
 
 
+def test_a_crash_loop_slows_down_and_an_update_ends_the_wait(model: ModelSwarm) -> None:
+    model.deploy(3600, image="bad")
+    made = model.web.tasks_made
+    model.wait(3600)
+    assert model.web.tasks_made - made == 12
+    model.deploy(1)
+    assert model.images() == ["v1"]
+
+
 def test_a_node_on_which_a_service_fails_is_avoided(model: ModelSwarm) -> None:
     """SWM-23."""
     model.behaviour = lambda task, _: Phase.FAILED if task.node_id == node_key(0) else Phase.RUNNING

@@ -13,6 +13,11 @@ from engine.planning.services.enforcer import is_lost
 
 DELAY_NS_MIN = SECOND_NS // 10
 """Without any delay, a task that is rejected at once would fill the log as fast as the disks allow."""
+CRASH_NS = 60 * SECOND_NS
+"""A task that fails before it has run this long has crashed."""
+CRASHES_WITHOUT_BACKOFF = 100
+BACKOFF_NS_MAX = 300 * SECOND_NS
+"""Each restart stays in the log, so a slot that keeps crashing waits longer and longer, up to this."""
 FAILURES_NS = 300 * SECOND_NS
 FAILURES_KEPT = 25
 PREDECESSOR_NS = 60 * SECOND_NS
@@ -53,15 +58,23 @@ def _restart(draft: Draft, task: TaskState) -> None:
     failures = [each for each in past.failures if each[1] > now - FAILURES_NS]
     if failed:
         failures.append((task.node_id, now))
+    has_crashed = failed and not (task.running_at and task.seen_at - task.running_at >= CRASH_NS)
+    crashes = past.crashes + 1 if has_crashed else 0
     origin = TaskOrigin(
+        crashes=crashes,
         reason="the restart policy replaces a task that has ended",
         replaces=task.id,
-        not_before=now + max(policy.delay_ns, DELAY_NS_MIN),
+        not_before=now + max(policy.delay_ns, DELAY_NS_MIN, _backoff_ns(crashes)),
         attempts=past.attempts + 1,
         attempted_at=(*recent, now) if policy.window and policy.max_attempts else (),
         failures=tuple(failures[-FAILURES_KEPT:]),
     )
     draft.create(task.slot, Phase.READY, origin)
+
+
+def _backoff_ns(crashes: int) -> int:
+    excess = crashes - CRASHES_WITHOUT_BACKOFF
+    return min(SECOND_NS << min(excess, 16), BACKOFF_NS_MAX) if excess > 0 else 0
 
 
 def start_ready(draft: Draft) -> None:
