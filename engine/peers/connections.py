@@ -41,6 +41,10 @@ class Directory(Protocol):
 
     def hello(self, peer: PeerID) -> RaftHello: ...
 
+    def name_of(self, peer: PeerID) -> str:
+        """Return how users know a manager."""
+        ...
+
     def lost(self, peer: PeerID) -> None:
         """Report that messages to this manager may be lost."""
         ...
@@ -106,7 +110,7 @@ class PeerConnections:
                     if error.message == OLD_HISTORY:
                         self.forked.add(peer)
                     if error.message != last_warning:
-                        logger.warning("manager %s: %s", peer, error.message)
+                        logger.warning("manager %s: %s", self._directory.name_of(peer), error.message)
                     last_warning = error.message
                 outbox.queue.clear()
                 await trio.sleep_until(again_at)

@@ -355,7 +355,7 @@ class Node:
             return True
         self._damage = LogDamaged(
             "follow the leader",
-            f"the log is damaged: up to entry {index} it differs from that of manager {message.sender}",
+            f"the log is damaged: up to entry {index} it differs from that of the leader",
         )
         self._wake.set()
         return False

@@ -133,7 +133,7 @@ class Snapshots:
             try:
                 fetched = await self._gather(offer, [offer.sender])
             except segments.Diverged as error:
-                words = f"the log is damaged: {error} from that of manager {offer.sender}"
+                words = f"the log is damaged: {error} from that of the leader"
                 raise LogDamaged("follow the leader", words) from error
         if await self._node.install(offer, fetched):
             _LOGGER.info("this manager has fetched the swarm's history up to position %d", self._archive.floor)
@@ -167,7 +167,7 @@ class Snapshots:
             except segments.Diverged:
                 raise
             except (PortError, SegmentError) as error:
-                failures.append(f"manager {source}: {error}")
+                failures.append(str(error))
                 sources.append(sources.pop(0))
         raise SegmentError(f"no manager gave position {after + 1} ({'; '.join(failures)})")
 

@@ -5,6 +5,7 @@ The swarm's log knows only that a node fell silent. The node's own log, if it wa
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
@@ -31,6 +32,9 @@ LATELY_MAX = 6
 _FAILURES = node.PROBLEMS | {node.SILENT}
 NOTICED_NS = 20 * SECOND_NS
 """A swarm notices the loss of a node up to this much later, with the default heartbeat."""
+RECONNECT_NS = 2 * SECOND_NS
+"""An engine that has started needs up to this long to reach the leader."""
+UNEXPLAINED = "its engine went on running. It may have been cut off or frozen; the logs do not show the cause"
 
 
 class SwarmStories:
@@ -182,10 +186,15 @@ class SwarmStories:
         log = self.own_logs.get(node_id)
         if log is None:
             return ""
+        returned_ns = self._returned_at(node_id, time_ns)
         account = ""
         for recorded in log.events(after=log.position_at(time_ns - NOTICED_NS)):
             when, later = self.times.at(recorded.time_ns), recorded.time_ns > time_ns + SECOND_NS
             match recorded.event:
+                case daemon.DaemonStarted() if recorded.time_ns < time_ns - RECONNECT_NS:
+                    account = ""  # It was back in time, so what happened before is not the cause.
+                case daemon.DaemonStarted() if recorded.time_ns > returned_ns + SECOND_NS:
+                    pass  # The same engine had returned to the swarm by then.
                 case daemon.DaemonStarted(crashed=True, rebooted=rebooted, seen_at=seen_at) if seen_at <= time_ns:
                     what = "its host went down without a shutdown" if rebooted else "its engine crashed or was killed"
                     account = f"{what}, and was started again {when}"
@@ -194,9 +203,16 @@ class SwarmStories:
                 case membership.MembershipLeft() if not later:
                     account = self.did(recorded, "made it leave the swarm")
             if later:
-                account = account or "its engine went on running: it was cut off, frozen or without disk space"
+                account = account or UNEXPLAINED
                 break
-        return f" By its own log, {account}." if account else " Its own log has nothing since then."
+        if not account and returned_ns < math.inf:
+            account = UNEXPLAINED
+        return f" By its own log, {account}." if account else " Its own log has nothing since then, and shows no cause."
+
+    def _returned_at(self, node_id: str, time_ns: int) -> float:
+        """Return when the swarm next recorded a node as ready after a time; infinity if it never has."""
+        returns = (one.time_ns for one in self.log.history(f"node:{node_id}") if isinstance(one.event, node.NodeReady))
+        return next((returned_ns for returned_ns in returns if returned_ns > time_ns), math.inf)
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
         """Yield the newest failures among some events, newest first."""

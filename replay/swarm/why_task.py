@@ -158,6 +158,12 @@ class TaskStories:
         ended = max((one for one in tasks if not one.is_wanted), key=lambda one: one.seen_at, default=None)
         needs = (self._requirements(one) for one in ill.values())
         text = f"{self._swarm.label(own[0].stream)} has {len(well)} of {wanted} tasks {goal.value}."
+        update = state.update if state.update is not None and not state.update.completed_at else None
+        waiting = [one for one in tasks if one.is_wanted and not one.is_running and one.slot in well]
+        if update is not None:
+            text += f" The update that began {self._times.at(update.started_at)} is not finished: {update.message}."
+            troubles += map(self._fate, waiting)
+        is_stuck = update is not None and (not update.is_active or any(one.seen.error for one in waiting))
         return self._swarm.story(
             own,
             " ".join((text, *troubles[:1])),
@@ -166,7 +172,7 @@ class TaskStories:
             ("last ended", self._fate(ended) if ended and self._fate(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),
             ("last change", change),
-            failure=bool(troubles),
+            failure=is_stuck or (bool(troubles) and len(well) < wanted),
         )
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:

@@ -39,6 +39,9 @@ class Directory:
     def hello(self, peer: PeerID) -> RaftHello:
         return RaftHello(sender=PeerID(1), to=peer, history="", address=HOST)
 
+    def name_of(self, peer: PeerID) -> str:
+        return f"host{peer}"
+
     def lost(self, peer: PeerID) -> None:
         self.losses += 1
 

@@ -137,7 +137,7 @@ async def test_a_killed_leader_is_replaced_in_two_and_a_half_seconds(tmp_path: P
 
 
 async def test_a_manager_whose_log_differs_stops_before_it_spreads(tmp_path: Path, autojump_clock: object) -> None:
-    differs = pytest.RaisesExc(LogDamaged, match="differs from that of manager 1")
+    differs = pytest.RaisesExc(LogDamaged, match="differs from that of the leader")
     with pytest.RaisesGroup(differs, flatten_subgroups=True):
         async with network(tmp_path) as net:
             first, second = await net.found(2)

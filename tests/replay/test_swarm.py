@@ -13,6 +13,7 @@ from replay import logs
 from replay.report.serve import LivePage
 from tests.replay.conftest import Replay
 from tests.simulation.faults import SimulatedClock
+from tests.simulation.lives import IMAGE
 from tests.simulation.swarm.swarm import Swarm, addresses, must, play
 
 BEFORE, DURING = (str(SimulatedClock.BEGAN_NS // 10**9 + seconds) for seconds in (9, 19))
@@ -138,3 +139,38 @@ def test_verify_names_the_logs_that_it_compares(replay: Replay, split_roots: lis
     same, different = replay("verify", *(f"--log={root}" for root in split_roots)).splitlines()[-2:]
     assert same.endswith(f": {first} and {second}")
     assert different.endswith(f"cluster.led@1 in {first}, another event of that kind in {survivor}")
+
+
+async def bad_week(swarm: Swarm) -> None:
+    """One worker crashes and is cut off afterwards, the other the other way round. Then an update stands still."""
+    manager, crashed_before, crashed_after = swarm.hosts
+    await swarm.found(1, 2)
+    spec = {
+        "Name": "web",
+        "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": ["node.role==manager"]}},
+    }
+    await must(manager, "POST", "/services/create", spec)
+    await trio.sleep(30)
+    crashed_before.die()
+    await trio.sleep(3)
+    swarm.isolate(manager)
+    await trio.sleep(10)
+    swarm.heal()
+    await trio.sleep(10)
+    crashed_after.die()
+    spec["TaskTemplate"]["Resources"] = {"Reservations": {"MemoryBytes": 1 << 50}}
+    await must(manager, "POST", "/services/web/update?version=1", spec | {"UpdateConfig": {"Order": "start-first"}})
+    await trio.sleep(5)
+
+
+def test_why_blames_no_crash_for_a_partition_and_tells_of_an_update_that_stands_still(
+    replay: Replay, tmp_path: Path
+) -> None:
+    roots = [host.disk for host in play(tmp_path, 3, bad_week).hosts]
+    replay.path, others = roots[0], [f"--log={root}" for root in roots]
+    for host in ("host2", "host3"):
+        told = " ".join(replay("why", host, *others).split())
+        assert "the logs do not show the cause" in told
+        assert "crashed" not in told
+    told = " ".join(replay("why", "web").split())
+    assert re.search(r"has 1 of 1 tasks running\. The update .* is not finished.*insufficient resources", told)

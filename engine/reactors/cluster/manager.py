@@ -355,7 +355,7 @@ class Manager:
             address = node.manager_address if self.is_prepared else self._learned.get(peer, node.manager_address)
             return await self.identity.dial(self._moves.get((peer, node.manager_address), address), node.id)
         if peer not in self._learned:
-            raise PeerGone(f"manager {peer} is not known")
+            raise PeerGone("its address is not known")
         return await self.identity.dial(self._learned[peer])
 
     def learn_addresses(self, addresses: dict[PeerID, str]) -> None:
@@ -368,6 +368,11 @@ class Manager:
         for node in self.views.nodes:
             if node.peer == peer and node.manager_address != address:
                 self._moves[peer, node.manager_address] = address
+
+    def name_of(self, peer: PeerID) -> str:
+        """Return a manager's host name; its address or number while the log does not have it."""
+        node = next((node for node in self.views.nodes if node.peer == peer), None)
+        return (node.name or node.manager_address) if node is not None else self._learned.get(peer, str(peer))
 
     def hello(self, peer: PeerID) -> RaftHello:
         managers = tuple((PeerID(node.peer), node.manager_address) for node in self.views.nodes if node.peer)

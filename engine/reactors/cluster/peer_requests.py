@@ -99,7 +99,7 @@ class PeerRequests:
             case RaftHello():
                 self._check_manager(connection.identity, first.history, first.sender)
                 if first.to != self._manager.log.id:
-                    raise forbidden(f"this is manager {self._manager.log.id}, and not {first.to}")
+                    raise forbidden(f"{self._manager.name_of(self._manager.log.id)} has taken this manager's address")
                 await self._receive(first, connection)
             case CallsHello():
                 self._check_manager(connection.identity, first.history)
