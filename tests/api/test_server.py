@@ -502,7 +502,9 @@ async def test_info_tells_what_the_host_and_the_configuration_are() -> None:
         assert info["Plugins"]["Log"] == "awslogs fluentd gcplogs gelf journald json-file local splunk syslog".split()
         assert info["DriverStatus"][1] == ["Backing Filesystem", LinuxHost().file_system("/var/lib/ishmael")]
         assert info["Swarm"]["LocalNodeState"] == "inactive"
-        assert info["Runtimes"]["native"] == {"path": "native"}
+        assert info["Runtimes"]["native"]["path"] == "native"
+        features = json.loads(info["Runtimes"]["native"]["status"]["org.opencontainers.runtime-spec.features"])
+        assert "rro" in features["mountOptions"]  # cri-dockerd offers recursive read-only mounts then
         assert "name=seccomp,profile=builtin" in info["SecurityOptions"]
         assert "BridgeNfIptables" not in info
         _, _, body = await engine.ask("GET", "/v1.43/info")

@@ -96,6 +96,8 @@ def count_containers(containers: Iterable[ContainerState]) -> tuple[int, int, in
 
 
 async def _runtime_features(context: ApiContext) -> dict[str, str]:
-    runtimes = context.config.runtimes if current_request().api_version >= (1, 44) else {}
-    ask = context.host.runtime_features
-    return {name: await ask((each.path, *each.runtime_args)) for name, each in runtimes.items()}
+    if current_request().api_version < (1, 44):
+        return {}
+    commands = {name: (runtime.path, *runtime.runtime_args) for name, runtime in context.config.runtimes.items()}
+    commands = {"native": ("native",), **commands}
+    return {name: await context.host.runtime_features(command) for name, command in commands.items()}

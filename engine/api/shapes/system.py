@@ -189,10 +189,11 @@ def runtimes(config: DaemonConfig, features: Mapping[str, str]) -> dict[str, Any
     shape: dict[str, dict[str, Any]] = {"native": {"path": "native"}}
     for name, runtime in config.runtimes.items():
         shape[name] = {"path": runtime.path}
-        if features.get(name):
-            shape[name]["status"] = {"org.opencontainers.runtime-spec.features": features[name]}
         if runtime.runtime_args:
             shape[name]["runtimeArgs"] = list(runtime.runtime_args)
+    for name, document in features.items():
+        if document:
+            shape[name]["status"] = {"org.opencontainers.runtime-spec.features": document}
     return shape
 
 

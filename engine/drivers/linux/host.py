@@ -17,6 +17,7 @@ from engine.aggregates.values import regexp
 from engine.aggregates.values.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.linux import apparmor
+from engine.drivers.linux.runtime.features import native_features
 from engine.drivers.linux.runtime.host import delegated_cgroup
 from engine.drivers.ports.host import HostFacts
 
@@ -113,6 +114,8 @@ class LinuxHost:
         return emulated_in(Path("/proc/sys/fs/binfmt_misc"))
 
     async def runtime_features(self, command: tuple[str, ...]) -> str:
+        if command == ("native",):
+            return native_features()
         if command not in self._features:
             found = b""
             failures = (OSError, ValueError, subprocess.CalledProcessError, msgspec.DecodeError)

@@ -56,7 +56,11 @@ class Host(Protocol):
         ...
 
     async def runtime_features(self, command: tuple[str, ...]) -> str:
-        """Return the JSON of an OCI runtime's command `features`; "" if it has none. Each is asked once."""
+        """Return the JSON of an OCI runtime's command `features`; "" if it has none. Each is asked once.
+
+        Args:
+            command: Its path and arguments; `("native",)` for the built-in one.
+        """
         ...
 
     def cpu_usage(self) -> tuple[int, int]:
