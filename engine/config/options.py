@@ -654,7 +654,7 @@ def _runtime_path(name: str, value: Mapping[str, Any]) -> str:
     if not kind:
         raise ValueError(f"runtime {name}: either a runtimeType or a path must be configured")
     if kind != RUNC_SHIM:
-        raise ValueError(f"runtime {name}: the runtimeType {kind} is not implemented by this engine")
+        raise ValueError(f"runtime {name}: the runtimeType {kind} is not implemented by this engine; give its path")
     others = sorted(set(settings) - {"BinaryName"})
     if others:
         raise ValueError(f"runtime {name}: the options {', '.join(others)} are not implemented by this engine")

@@ -40,6 +40,7 @@ HOST_NETWORK_AND_LINKS = (
 )
 ANY_GATEWAY = ("192.0.2.1",)
 """Stands for the host's address, which is only known at the start."""
+SHIM_HINT = ": this engine runs no shims of containerd; register the OCI runtime with `--add-runtime NAME=PATH`"
 
 
 class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
@@ -289,7 +290,8 @@ def _check_sysctls(host: HostConfig) -> None:
 def _check_absent(host: HostConfig, facts: RuleFacts) -> None:
     """Refuse options that this engine does not implement."""
     if host.runtime and host.runtime not in facts.runtimes:
-        _invalid(f"unknown or invalid runtime name: {host.runtime}")
+        hint = SHIM_HINT if host.runtime.startswith("io.containerd.") else ""
+        _invalid(f"unknown or invalid runtime name: {host.runtime}{hint}")
     if host.userns_mode not in ("", "host"):
         _invalid(f"invalid USER mode: {host.userns_mode}")
     _check_storage(host, facts)

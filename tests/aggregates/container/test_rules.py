@@ -134,6 +134,11 @@ def test_a_configuration_is_refused_in_dockers_words(config: dict, words: str) -
             {"sysctls": {"kernel.shmmax": "1"}, "ipc_mode": "host"},
             'sysctl "kernel.shmmax" is not allowed in the hosts ipc namespace',
         ),
+        (
+            {"runtime": "io.containerd.runsc.v1"},
+            "unknown or invalid runtime name: io.containerd.runsc.v1: this engine runs no shims of containerd; "
+            "register the OCI runtime with `--add-runtime NAME=PATH`",
+        ),
         ({"runtime": "magic"}, "unknown or invalid runtime name: magic"),
         ({"userns_mode": "keep-id"}, "invalid USER mode: keep-id"),
         (
