@@ -151,7 +151,7 @@ SETS = pytest.mark.parametrize(
         "--ulimit nofile=100:200 --ulimit core=0 --ulimit nproc=77", "--oom-score-adj 500",
         "--device /dev/loop0 --device /dev/zero:/dev/nought:r", "--device-cgroup-rule c\\ 10:229\\ rwm",
         "--tmpfs /run:size=1m,mode=700,uid=33,exec --shm-size 8m", "--mount type=tmpfs,dst=/t,tmpfs-mode=1770",
-        "-v /tmp:/host-tmp:rslave,ro -v /etc/hostname:/x", "-v vol:/data:ro -v /anonymous",
+        "-v /tmp:/host-tmp:ro -v /etc/hostname:/x", "-v vol:/data:ro -v /anonymous",
         "--mount type=bind,src=/sys,dst=/b,bind-recursive=disabled", "--ipc host", "--ipc none", "--ipc shareable",
         "--pid host", "--uts host", "--net host", "--net none", "--cgroupns host", "--cgroupns private",
         "--privileged --cgroupns private", "--init", "-t", "-i", "-w /new/place --domainname some.where",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -166,3 +167,19 @@ def test_a_file_is_not_mounted_onto_a_directory(engine: Engine) -> None:
     for bind in ("/etc/passwd:/etc", "/etc:/etc/passwd"):
         failed = engine.cli("run", "--rm", "-v", bind, "busybox", "true", check=False)
         assert "not a directory: Are you trying to mount a directory onto a file (or vice-versa)?" in failed.stderr
+
+
+def test_propagation_needs_a_mount_that_propagates(engine: Engine, tmp_path: Path) -> None:
+    def run(mode: str) -> str:
+        return engine.cli("run", "--rm", "-v", f"{tmp_path}/below:/m:{mode}", "busybox", "true", check=False).stderr
+
+    subprocess.run(["mount", "-t", "tmpfs", "--make-private", "none", tmp_path], check=True)
+    try:
+        refusal = f"path {tmp_path}/below is mounted on {tmp_path} but it is not a shared"
+        assert f"{refusal} mount" in run("rshared")
+        assert f"{refusal} or slave mount" in run("rslave")
+        assert run("rprivate") == ""
+        subprocess.run(["mount", "--make-shared", tmp_path], check=True)
+        assert run("rshared") == run("rslave") == ""
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)

@@ -58,6 +58,13 @@ def mount_points(
     return tuple(points.values())
 
 
+def is_propagation_requested(point: MountPoint, host: HostConfig) -> bool:
+    """Whether the user has chosen the propagation of a bind, and not the engine."""
+    own = (mount for mount in host.mounts or () if _destination(mount.target) == point.destination)
+    requested = (*_split(point.mode), *(mount.bind_options.propagation for mount in own if mount.bind_options))
+    return point.propagation in requested
+
+
 def following_data_root(point: MountPoint, host: HostConfig, data_root: str) -> MountPoint:
     """Make a bind that contains the data root, or lies in it, follow the host's mounts (`-v /:/host`). A private copy
     would keep volumes mounted after their removal. Raises Rejected(INVALID) if the user asked for one. Source: moby
@@ -65,9 +72,7 @@ def following_data_root(point: MountPoint, host: HostConfig, data_root: str) -> 
     shorter, longer = sorted(path.rstrip("/") + "/" for path in (point.source, data_root))
     if point.type != "bind" or point.propagation in ("rslave", "rshared") or not longer.startswith(shorter):
         return point
-    own = (mount for mount in host.mounts or () if _destination(mount.target) == point.destination)
-    asked = (*_split(point.mode), *(mount.bind_options.propagation for mount in own if mount.bind_options))
-    if point.propagation not in asked:
+    if not is_propagation_requested(point, host):
         return replace(point, propagation="rslave")
     raise Rejected(
         Reason.INVALID,

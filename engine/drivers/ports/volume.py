@@ -68,6 +68,10 @@ class HostPaths(Protocol):
         PortError(INVALID) `bind source path does not exist: ...`."""
         ...
 
+    async def check_propagation(self, path: str, propagation: str) -> None:
+        """Raises PortError unless the mount that a bind's source is on passes mounts on in this mode."""
+        ...
+
     async def relabel(self, path: str, label: str) -> None:
         """Give a tree an SELinux label, unless its top has it. Follows no link inside it, and skips file systems
         without labels. Raises PortError, INVALID for a folder of the system."""

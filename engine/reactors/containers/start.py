@@ -24,6 +24,7 @@ from engine.aggregates.catalog import CONTAINER, PORTS
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.donors import Kind, dependencies, donors
 from engine.aggregates.container.lifecycle import STARTABLE, Status
+from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
 from engine.aggregates.container.state import ContainerState, with_log_secrets
@@ -336,6 +337,8 @@ class Starts:
                 await self._volumes.mount(name, options)
             elif point.type == "bind":
                 await self._paths.ensure(point.source, create=point.create_source)
+                if is_propagation_requested(point, state.host):
+                    await self._paths.check_propagation(point.source, point.propagation)
         return tuple(replace(point, lowers=self._rootfs.lowers(point.layers)) for point in state.mounts)
 
     async def _open(self, state: ContainerState, *, joined: bool) -> Sandboxing:

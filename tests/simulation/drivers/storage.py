@@ -168,6 +168,9 @@ class SimulatedHostPaths(Part):
     async def ensure(self, path: str, *, create: bool) -> None:
         await self.perform("ensure path", lambda: None)
 
+    async def check_propagation(self, path: str, propagation: str) -> None:
+        """All simulated mounts are shared."""
+
     async def relabel(self, path: str, label: str) -> None:
         await self.perform("relabel path", lambda: None)
 

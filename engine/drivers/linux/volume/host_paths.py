@@ -6,6 +6,7 @@ import errno
 import math
 import os
 from functools import partial
+from pathlib import Path
 
 from engine.drivers.linux import user_paths
 from engine.errors import Fault, PortError
@@ -39,6 +40,16 @@ class LinuxHostPaths:
         except ValueError as error:  # a zero byte
             raise _not_made(path, errno.EINVAL) from error
 
+    async def check_propagation(self, path: str, propagation: str) -> None:
+        if propagation not in ("shared", "rshared", "slave", "rslave"):
+            return
+        mount_point, tags = await user_paths.access(path, partial(_mount_of, path))
+        is_shared = any(tag.startswith("shared:") for tag in tags)
+        is_slave = any(tag.startswith("master:") for tag in tags)
+        if not is_shared and not (is_slave and propagation.endswith("slave")):
+            needed = "shared or slave" if propagation.endswith("slave") else "shared"
+            raise PortError("bind", f"path {path} is mounted on {mount_point} but it is not a {needed} mount")
+
     def _make(self, path: str) -> None:
         parent, name = os.path.split(path)
         if not os.path.exists(parent):
@@ -59,6 +70,24 @@ class LinuxHostPaths:
         from engine.drivers.linux.selinux import relabel
 
         await user_paths.run_apart(path, partial(relabel, path, label), math.inf)  # a large tree takes hours
+
+
+def _mount_of(path: str) -> tuple[str, list[str]]:
+    """Return the mount point that a path is on, and that mount's optional fields. Source: proc_pid_mountinfo(5)."""
+    try:
+        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        try:
+            mount_id = Path(f"/proc/self/fdinfo/{fd}").read_text().partition("mnt_id:")[2].split()[0]
+            table = Path("/proc/self/mountinfo").read_text(errors="replace")
+        finally:
+            os.close(fd)
+    except OSError as error:
+        raise PortError("bind", f"lstat {path}: {os.strerror(error.errno or 0).lower()}") from error
+    for line in table.split("\n"):
+        fields = line.partition(" - ")[0].split(" ")
+        if fields[0] == mount_id:
+            return fields[4].replace("\\040", " "), fields[6:]
+    raise PortError("bind", f"Can't find mount point of {path}")
 
 
 def _not_made(path: str, number: int) -> PortError:
