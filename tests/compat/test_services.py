@@ -340,3 +340,13 @@ def test_the_page_for_users_works_as_it_is_written(node: Engine, tmp_path: Path)
     assert "good morning" in said
     assert "| serving" in said
     node.cli("swarm", "init")
+
+
+def test_a_service_with_only_a_published_port_shows_where_it_answers(node: Engine) -> None:
+    """Prometheus joins these addresses with the published port."""
+    node.cli("service", "create", "-d", "--name", "scraped", "-p", "9100:80", "busybox", "sleep", "1000")
+    task = node.wait_for(lambda: next((task for task in node.json("/tasks") if task.get("NodeID")), None))
+    ingress, address = node.json("/networks/ingress")["Id"], node.json("/info")["Swarm"]["NodeAddr"] + "/32"
+    assert node.json("/services/scraped")["Endpoint"]["VirtualIPs"] == [{"NetworkID": ingress, "Addr": address}]
+    [attachment] = task["NetworksAttachments"]
+    assert (attachment["Network"]["ID"], attachment["Addresses"]) == (ingress, [address])

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
 
+from engine.aggregates.node import NodeState, NodeStatus
 from engine.aggregates.service import ServiceState
 from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import Phase, TaskState, container_of
@@ -48,6 +50,10 @@ class ServiceShapes:
             for key, held in state.vips.items()
             for address in self._with_prefixes(key, held)
         ]
+        if not vips:
+            nodes = sorted(self._views.nodes, key=lambda node: (node.status is not NodeStatus.READY, not node.peer))
+            entrance = self._mesh_entrance(state, next(iter(nodes), None))
+            vips = [{"NetworkID": network.id, "Addr": address} for network, address in entrance]
         shape = {
             "ID": state.id,
             **meta(state.version, state.created_at, state.updated_at),
@@ -90,6 +96,7 @@ class ServiceShapes:
             self._templates[key] = _spec(service.revisions[state.revision].opened(self._decrypt))["TaskTemplate"]
         container = {"ContainerID": container_of(state.id), "PID": seen.pid, "ExitCode": seen.exit_code}
         networks = filter(None, map(self._views.networks.get, state.addresses))
+        entrance = self._mesh_entrance(service, self._views.nodes.get(state.node_id))
         return {
             "ID": state.id,
             **meta(state.version, state.created_at, state.updated_at),
@@ -110,12 +117,27 @@ class ServiceShapes:
                 NetworksAttachments=[
                     {"Network": _network(each), "Addresses": self._with_prefixes(each.id, state.addresses[each.id])}
                     for each in networks
-                ],
+                ]
+                or [{"Network": _network(network), "Addresses": [address]} for network, address in entrance],
                 GenericResources=generic_resources(generic_claims(state.claims)),
                 Volumes=[{"ID": each.id, "Source": each.source, "Target": each.target} for each in state.volumes],
                 JobIteration=service.spec.mode.is_job and {"Index": state.revision - 1},
             ),
         }
+
+    def _mesh_entrance(self, service: ServiceState, node: NodeState | None) -> list[tuple[SwarmNetworkState, str]]:
+        """Return the ingress network and a node's address, for a service that has only published ports.
+
+        Prometheus makes its targets from addresses on networks. Nothing has one on the ingress network here, but the
+        published ports answer at the address of every node.
+        """
+        if service.spec.network_ids or not service.spec.needs_ingress or node is None:
+            return []
+        try:
+            address = ipaddress.ip_interface(node.address).with_prefixlen
+        except ValueError:
+            return []
+        return [(network, address) for network in self._views.networks if network.ingress]
 
     def _with_prefixes(self, network_id: str, addresses: Sequence[str]) -> list[str]:
         network = self._views.networks.get(network_id)
