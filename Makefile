@@ -66,6 +66,13 @@ fuzz: setup
 	  nice $(BIN)/python -m tests.fuzz $$target -max_total_time=$(FUZZ_SECONDS) || exit; \
 	done
 
+# cAdvisor and Nomad on a real engine. Needs micromamba, which installs them from conda-forge.
+.PHONY: test-programs
+test-programs: setup tools
+	test -d .tools/programs || micromamba create -y -p .tools/programs -c conda-forge kubernetes-node=1.23.6 nomad
+	ISHMAEL_PROGRAMS=$(CURDIR)/.tools/programs/bin \
+	  unshare --pid --fork --mount-proc tini -- $(BIN)/python -m pytest tests/programs
+
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
 races: setup tools

@@ -101,6 +101,8 @@ def check_data_root(path: str, configured: Sequence[str] = ()) -> None:
         strange = [name for name in strange if name != "cluster"]
     if "lock" in names:  # An engine that ended before it created its log, or whose log was lost.
         strange = [name for name in strange if name not in FOLDER_MODES and not name.startswith(_FILES)]
+        if any(link.is_symlink() for link in Path(path).glob("image/*/layerdb/mounts")):  # Docker's is a folder.
+            strange = [name for name in strange if name != "image"]
     if strange:
         raise _refused("data", path, strange)
 

@@ -6,10 +6,12 @@ Each test tries to win a race like a fast client. ISHMAEL_TRIES is the number of
 from __future__ import annotations
 
 import contextlib
+import glob
 import io
 import os
 import tarfile
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from engine.api.routes.container_views import START_WAIT_S
 from tests.support.engine import Engine
 from tests.support.hijacked import hijacked
 from tests.support.images import image_of, layer_of
@@ -295,3 +298,22 @@ def test_a_container_that_has_just_ended_stays_until_somebody_needs_it_gone(engi
     assert is_gone(second)
     third = ended()
     engine.wait_for(lambda: is_gone(third))
+
+
+def test_an_inspection_during_a_start_shows_its_outcome(engine: Engine) -> None:
+    """cAdvisor inspects a container as soon as its cgroup exists."""
+    patterns = ("docker/{}", "*/docker/{}", "system.slice/docker-{}.scope")
+
+    def wrong() -> object:
+        container = create(engine, "sleep", "1000")
+        starter = threading.Thread(target=engine.request, args=("POST", f"/containers/{container}/start"))
+        starter.start()
+        while starter.is_alive() and not any(glob.glob(f"/sys/fs/cgroup/{p.format(container)}") for p in patterns):
+            pass
+        began = time.monotonic()
+        state = engine.json(f"/containers/{container}/json")["State"]
+        has_given_up = time.monotonic() - began >= START_WAIT_S
+        starter.join()
+        return not (state["Running"] or has_given_up) and state
+
+    never(engine, 0, wrong)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -10,6 +11,7 @@ import time
 
 import pytest
 
+from engine.api.http.versions import ENGINE_VERSION
 from tests.support.engine import Engine
 from tests.support.registry import tool
 
@@ -236,3 +238,18 @@ def test_many_at_once(engine: Engine) -> None:
     wanted = "".join(f"{n}\n" for n in range(1, 1001))
     assert [follower.communicate(timeout=60)[0] for follower in followers] == [wanted] * 4
     engine.wait_for(lambda: engine.out("ps", "-q") == "")
+
+
+def test_monitoring_tools_find_a_version_and_a_mount_id(engine: Engine) -> None:
+    """cAdvisor needs both to show a container by name. tests/programs has the real one."""
+    [(major, _, _)] = re.findall(r"(\d+)\.(\d+)\.(\d+)", engine.json("/info")["ServerVersion"])
+    assert int(major) >= 29
+    assert {"Name": "Ishmael", "Version": ENGINE_VERSION} in engine.json("/version")["Components"]
+    container = engine.out("run", "-d", "busybox", "touch", "/written")
+    engine.cli("wait", container)
+    mount = engine.data_root / "image/overlay2/layerdb/mounts" / container
+    assert os.path.exists(
+        os.path.normpath(engine.data_root / "overlay2" / (mount / "mount-id").read_text() / "diff/written")
+    )
+    engine.cli("rm", container)
+    assert not mount.exists()

@@ -9,6 +9,9 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import regexp
 
 ENGINE_VERSION = "0.1.0"
+DOCKER_VERSION = "29.8.0+ishmael"
+"""The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
+a second version in it."""
 API_VERSION_MAX = (1, 56)
 API_VERSION_MIN = (1, 24)
 
@@ -23,7 +26,7 @@ def render(version: ApiVersion) -> str:
 
 
 COMMON_HEADERS = {
-    "Server": f"Docker/{ENGINE_VERSION} (linux)",
+    "Server": f"Docker/{DOCKER_VERSION} (linux)",
     "Api-Version": render(API_VERSION_MAX),
     "Ostype": "linux",
 }

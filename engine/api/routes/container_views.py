@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import trio
 from msgspec.json import encode as json_encode
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
 from engine.aggregates.exec import ExecStatus
 from engine.api.context import ApiContext
@@ -19,6 +21,10 @@ from engine.api.shapes import containers as shapes
 from engine.api.shapes.container_filters import ContainerFilter
 from engine.api.shapes.container_rows import ContainerRows
 from engine.eventlog.vault import open_strings
+
+START_WAIT_S = 2.0
+"""How long an inspection waits for a start in progress; dockerd waits without a limit. cAdvisor inspects a container
+when its cgroup appears, and ignores it from then on if it is not running."""
 
 
 def blueprint(context: ApiContext) -> Blueprint:
@@ -39,6 +45,10 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def inspect(name: str) -> Response:
         request = current_request()
         state = context.views.containers.find(name)
+        if state.starting and "at" not in request.args:
+            with trio.move_on_after(START_WAIT_S):
+                await context.pump.until(CONTAINER, state.container_id, lambda now: not now.starting)
+            state = context.views.containers.find(state.container_id)
         inspection = reads.inspect(state, request.api_version)
         if Query.of(request).flag("size"):
             inspection |= await reads.sizes(state)

@@ -75,7 +75,7 @@ def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict
     }
     return {
         "Platform": {"Name": "Ishmael"},
-        "Version": versions.ENGINE_VERSION,
+        "Version": versions.DOCKER_VERSION,
         "ApiVersion": versions.render(versions.API_VERSION_MAX),
         "MinAPIVersion": oldest,
         "Os": "linux",
@@ -83,7 +83,8 @@ def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict
         "KernelVersion": host.kernel_version,
         **({"Experimental": True} if experimental else {}),
         "Components": [
-            {"Name": "Engine", "Version": versions.ENGINE_VERSION, "Details": details},
+            {"Name": "Engine", "Version": versions.DOCKER_VERSION, "Details": details},
+            {"Name": "Ishmael", "Version": versions.ENGINE_VERSION},
             {"Name": "Python", "Version": sys.version.split()[0]},
         ],
         # Clients display these values. This engine has no Go version.
@@ -134,7 +135,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         "Name": host.name,
         "Labels": list(config.labels),
         "ExperimentalBuild": config.experimental,
-        "ServerVersion": versions.ENGINE_VERSION,
+        "ServerVersion": versions.DOCKER_VERSION,
         "Runtimes": runtimes(config, facts.runtime_features),
         "DefaultRuntime": config.default_runtime,
         "Swarm": facts.swarm,

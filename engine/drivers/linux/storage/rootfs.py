@@ -20,6 +20,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
+from engine.drivers.linux.storage.docker_layout import add_mount_id
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.layers import LinuxLayerStore
 from engine.drivers.linux.storage.measuring import tree_sizes
@@ -73,6 +74,7 @@ class LinuxRootFilesystems(Roots):
                 # overlay again.
                 with contextlib.suppress(FileNotFoundError):
                     shutil.rmtree(f"{directory}/work/work/incompat")
+        add_mount_id(self._places, "overlay2", container_id)
         return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
 
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from engine.aggregates.values.ids import ChainID, ContainerID
 from engine.drivers.linux.sandbox.trees import Bind
+from engine.drivers.linux.storage.docker_layout import add_mount_id
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.measuring import changed_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
@@ -31,6 +32,7 @@ class VfsRootFilesystems(Roots):
         directory = self._places.container(container_id)
         if not os.path.isdir(directory):
             await self._copy(chain, directory)
+        add_mount_id(self._places, "vfs", container_id)
         return RootFilesystem(lowers=(), upper=f"{directory}/upper", work="", volatile=volatile)
 
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
