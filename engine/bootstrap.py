@@ -151,6 +151,7 @@ async def _serve(
         trio.lowlevel.add_instrument(StallReporter())
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
+        run_forever(nursery, "disk watch", engine.watch_disk)
         run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
         await Bulkhead("signals").keep_up(partial(process.until_told_to_stop, signals, reload, config.exec_root))

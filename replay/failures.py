@@ -12,16 +12,17 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import daemon
+from engine.aggregates import daemon, transfer
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from replay.endings import Wording
 from replay.host_news import Log, news_among
 from replay.local_time import LocalTime
-from replay.people import as_sentences
+from replay.people import as_sentences, person
 from replay.reader import LogReader
 from replay.refusals import KINDS, refused
 from replay.runs import LONG_RUN_NS, Past, Run, asked_to_end, past_of
+from replay.to_plain import human_size, with_short_ids
 from replay.verdicts import Verdict, earlier_restarts, verdict
 
 FAILURES_MAX = 50
@@ -46,9 +47,9 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     refusing, latest = False, 0
     for each in reader.events(after=first - 1, kinds=("daemon", *KINDS)):
         refusing = refusing or each.kind == "refusal"
-        sequel = refusing and (each.kind == "transfer" or isinstance(each.event, c.ContainerCreated))
+        sequel = refusing and isinstance(each.event, c.ContainerCreated)
         bad = isinstance(each.event, _TROUBLES) and _is_bad(each)
-        if not latest or sequel or bad or each.kind in ("daemon", "refusal"):
+        if not latest or sequel or bad or each.kind in ("daemon", "refusal", "transfer"):
             latest = each.position
             yield each
     if latest:
@@ -88,7 +89,7 @@ def failures(
     for position, failure in host.items():
         names = taken_along.get(position, [])
         found[position] = replace(failure, text=f"{failure.text}.{_with_it(names)}")
-    found.update((each.position, each) for each in _refused(events))
+    found.update((each.position, each) for each in (*_refused(events), *_full_disks(events), *_pulls(events)))
     return tuple(sorted(found.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
 
 
@@ -97,6 +98,38 @@ def _refused(events: Sequence[Recorded]) -> Iterator[Failure]:
         first, last = each.first, each.last
         text = each.sentence(LocalTime(last.time_ns, yesterday=False))
         yield Failure(position=last.position, time_ms=last.time_ns / 1e6, since_ms=first.time_ns / 1e6, text=text)
+
+
+def _full_disks(events: Sequence[Recorded]) -> Iterator[Failure]:
+    for recorded in events:
+        if isinstance(event := recorded.event, daemon.DiskFilled):
+            times = LocalTime(recorded.time_ns, yesterday=False)
+            text = f"The disk had only {human_size(event.free_bytes)} left {times.at(event.at)}."
+            if users := ", ".join(f"{user.what} ({human_size(user.size)})" for user in event.largest):
+                text += f" Most was taken by {with_short_ids(users)}."
+            yield Failure(position=recorded.position, time_ms=event.at / 1e6, since_ms=event.at / 1e6, text=text)
+
+
+def _pulls(events: Sequence[Recorded]) -> list[Failure]:
+    """Return the last pull of each reference, if it failed and no refused creation says so already."""
+    explained = {refusal.pull_error for refusal in refused(events)}
+    begun: dict[str, tuple[str, str]] = {}
+    failed: dict[str, Failure] = {}
+    for recorded in events:
+        match recorded.event:
+            case transfer.TransferBegun(kind="pull", reference=reference):
+                begun[recorded.stream] = reference, person(recorded.cause.actor)
+                failed.pop(reference, None)
+            case transfer.TransferFailed(error=error) | transfer.TransferInterrupted(error=error):
+                if recorded.stream in begun and error != transfer.CANCELLED and error.rstrip(".") not in explained:
+                    reference, who = begun[recorded.stream]
+                    when = LocalTime(recorded.time_ns, yesterday=False).at(recorded.time_ns)
+                    text = as_sentences(f"{who} could not pull {reference} {when}: {error.rstrip('.')}.")
+                    time_ms = recorded.time_ns / 1e6
+                    failed[reference] = Failure(
+                        position=recorded.position, time_ms=time_ms, since_ms=time_ms, text=text
+                    )
+    return list(failed.values())[-REFUSALS_MAX:]
 
 
 def _first_failure(past: Past, told: Verdict) -> int:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from engine.aggregates.container.events import ContainerHealthReported
 from engine.aggregates.decider import Recorded
 from engine.eventlog.encryption import decrypt
+from replay.reader import open_read_only
 
 
 def with_probe_output(history: Iterable[Recorded], data_root: Path | None) -> list[Recorded]:
@@ -40,8 +41,8 @@ def _decrypted(recorded: Recorded, key: bytes) -> Recorded:
 
 def _key_of(path: Path, owner: str) -> bytes | None:
     """Return None if the file is missing or unreadable, or if the key was erased."""
-    with contextlib.suppress(sqlite3.Error):
-        with contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as connection:
-            row = connection.execute("SELECT key FROM keys WHERE owner=?", (owner,)).fetchone()
-            return row[0] if row and isinstance(row[0], bytes) else None
+    with contextlib.suppress(sqlite3.Error, OSError), contextlib.ExitStack() as stack:
+        connection = stack.enter_context(contextlib.closing(open_read_only(path, stack)))
+        row = connection.execute("SELECT key FROM keys WHERE owner=?", (owner,)).fetchone()
+        return row[0] if row and isinstance(row[0], bytes) else None
     return None

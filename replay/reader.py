@@ -23,6 +23,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import FOLDER, Archive
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError, split_topic
+from engine.eventlog.disk_space import is_full
 
 UNREADABLE = (sqlite3.Error, UnicodeDecodeError)
 """The exceptions for a damaged file: Python cannot decode some of the names and messages that SQLite finds in it."""
@@ -214,7 +215,9 @@ def open_read_only(path: Path, stack: contextlib.ExitStack) -> sqlite3.Connectio
         # copied log.
         return sqlite3.connect(f"file:{quote(str(path.absolute()))}?mode=ro&immutable=1", uri=True)
     if Path(f"{path}-shm").exists():
-        connection = sqlite3.connect(f"file:{quote(str(path.absolute()))}?mode=ro", uri=True)
+        # On a full disk, writing to the shared index could end this process with SIGBUS.
+        options = "mode=ro&readonly_shm=1" if is_full(path.parent) else "mode=ro"
+        connection = sqlite3.connect(f"file:{quote(str(path.absolute()))}?{options}", uri=True)
         try:
             connection.execute("SELECT COUNT(*) FROM sqlite_master").fetchall()
         except UNREADABLE:

@@ -224,6 +224,8 @@ def _of_engine(event: Event) -> str:
             return "stopped"
         case daemon.DaemonRecovered():
             return f"recovered: containers that ran on: {event.adopted}, lost: {event.lost}"
+        case daemon.DiskFilled():
+            return "found its disk nearly full"
         case daemon.SupervisorLost():
             return "lost the process that holds all containers"
         case drift.DriftFound():

@@ -59,6 +59,28 @@ class ReportSupervisorLost(DaemonCommand, frozen=True, kw_only=True):
     at: int
 
 
+class DiskUser(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that takes space. what: for people, `the log of container web`. size: in bytes."""
+
+    what: str
+    size: int
+
+
+class ReportDiskFilled(DaemonCommand, frozen=True, kw_only=True):
+    at: int
+    free_bytes: int
+    largest: tuple[DiskUser, ...]
+
+
+class DiskFilled(Event, frozen=True, kw_only=True):
+    """The disk of the data root is full, or nearly. largest: the containers and volumes that take most."""
+
+    NAME: ClassVar[str] = "daemon.disk_filled"
+    at: int
+    free_bytes: int
+    largest: tuple[DiskUser, ...] = ()
+
+
 class DaemonReloaded(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "daemon.reloaded"
     attributes: Mapping[str, str]
@@ -111,8 +133,15 @@ class DaemonState(msgspec.Struct, frozen=True, kw_only=True):
     supervisor_lost_at: int = 0
 
 
-DaemonEvent = DaemonReloaded | DaemonStarted | DaemonStopped | DaemonRecovered | SupervisorLost
-AnyCommand = ReportReloaded | ReportDaemonStarted | ReportDaemonStopped | ReportRecovered | ReportSupervisorLost
+DaemonEvent = DaemonReloaded | DaemonStarted | DaemonStopped | DaemonRecovered | SupervisorLost | DiskFilled
+AnyCommand = (
+    ReportReloaded
+    | ReportDaemonStarted
+    | ReportDaemonStopped
+    | ReportRecovered
+    | ReportSupervisorLost
+    | ReportDiskFilled
+)
 
 
 def evolve(state: DaemonState, event: DaemonEvent) -> DaemonState:
@@ -123,7 +152,7 @@ def evolve(state: DaemonState, event: DaemonEvent) -> DaemonState:
             return replace(state, version=event.version, boot_id=event.boot_id, runs=True)
         case DaemonStopped():
             return replace(state, runs=False)
-        case DaemonRecovered():
+        case DaemonRecovered() | DiskFilled():
             return state
         case SupervisorLost():
             return replace(state, supervisor_lost_at=event.at)
@@ -142,6 +171,8 @@ def decide(state: DaemonState, command: AnyCommand) -> tuple[Event, ...]:
         case ReportRecovered():
             found = command.adopted or command.lost
             return (DaemonRecovered(adopted=command.adopted, lost=command.lost),) if found else ()
+        case ReportDiskFilled():
+            return (DiskFilled(at=command.at, free_bytes=command.free_bytes, largest=command.largest),)
         case ReportSupervisorLost():
             again = command.at - state.supervisor_lost_at < SAME_LOSS_NS
             return () if again else (SupervisorLost(at=command.at),)
@@ -168,6 +199,6 @@ DECIDER: Decider[DaemonState] = Decider(
     decide=decide,
     evolve=evolve,
     terminal=lambda _state: False,
-    commands=(ReportReloaded, ReportDaemonStarted, ReportDaemonStopped, ReportRecovered, ReportSupervisorLost),
-    events=(DaemonReloaded, DaemonStarted, DaemonStopped, DaemonRecovered, SupervisorLost),
+    commands=AnyCommand.__args__,
+    events=DaemonEvent.__args__,
 )

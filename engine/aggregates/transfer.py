@@ -17,6 +17,9 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
 
+CANCELLED = "cancelled by the client"
+"""The error of a transfer whose client has disconnected."""
+
 
 class TransferCommand(Command, frozen=True, kw_only=True):
     transfer_id: str

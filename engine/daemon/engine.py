@@ -37,6 +37,7 @@ from engine.clock import Clock
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
 from engine.daemon.chronicle import Chronicle
+from engine.daemon.disk_watch import watch_disk
 from engine.daemon.nri import NriService
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
@@ -46,6 +47,7 @@ from engine.entropy import Entropy
 from engine.errors import LogDamaged
 from engine.eventlog.application import Application
 from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.disk_space import require_room
 from engine.eventlog.salvage import ReadOnlyLog, salvage
 from engine.eventlog.vault import Vault
 from engine.monitoring.service import start_tracing, start_webhooks
@@ -210,6 +212,7 @@ class Engine:
         """Open the log with its projections, and start the drivers."""
         root = Path(self.config.data_root)
         async with AsyncExitStack() as stack:
+            await trio.to_thread.run_sync(require_room, root / "views-events.db")
             feed = FeedStore(root / "views-events.db")
             await trio.to_thread.run_sync(feed.open)
             stack.callback(feed.close)
@@ -223,6 +226,11 @@ class Engine:
             run_forever(nursery, "events feed", views.events.keep)
             await self._drivers.begin(nursery)
             yield nursery
+
+    async def watch_disk(self) -> None:
+        """Record when the disk runs full, until cancelled. A read-only engine records nothing."""
+        if not self.damage:
+            await watch_disk(self._context)
 
     async def _keep_history(self) -> None:
         await trio.sleep(HISTORY_AFTER_S)

@@ -46,6 +46,7 @@ _FILES = (
     "keys.db",
     "last-seen",
     "lock",
+    "reserve",
     "storage-driver",
     "views.db",
     "views-events.db",

@@ -32,6 +32,7 @@ from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.checkpoints import Checkpoints
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.committer import Committer, LocalCommitter
+from engine.eventlog.disk_space import require_room
 from engine.eventlog.folds import Fold, Folds, kind_of
 from engine.eventlog.housekeeper import Housekeeper
 from engine.eventlog.log_file import LogFile
@@ -168,6 +169,7 @@ class Application:
                 await trio.to_thread.run_sync(self._close, limiter=self._limiter)
 
     def _open(self) -> None:
+        require_room(self._path)
         create_private(self._path)
         with damage_reported():
             self._store = LogStore(self._path, self._mapper, self._storage.recorder)

@@ -24,6 +24,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.sealed import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
+from engine.eventlog.disk_space import require_room
 from engine.eventlog.encryption import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
 from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 
@@ -184,6 +185,7 @@ class Vault:
 
     def _open(self) -> None:
         with translated("open the vault"):
+            require_room(self._path)
             create_private(self._path)
             try:
                 self._connect()

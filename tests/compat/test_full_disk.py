@@ -29,7 +29,7 @@ class Disk:
         self.root = root
         self._ballast = root / "ballast"
 
-    def fill(self, *, reserve: bool = False) -> None:
+    def fill(self, *, reserve: bool = False, spare_bytes: int = 0) -> None:
         """Fill every block. Unless `reserve`, this includes the free blocks at the end of the write-ahead logs."""
         if not reserve:
             for log in self.root.glob("*.db-wal"):
@@ -41,6 +41,7 @@ class Disk:
                     while file.write(b"\0" * size):
                         pass
             with contextlib.suppress(OSError):
+                file.truncate(os.fstat(file.fileno()).st_size - spare_bytes)
                 os.fsync(file.fileno())
 
     def free(self) -> None:
@@ -54,8 +55,8 @@ def small() -> Iterator[tuple[Engine, Disk]]:
     engine.data_root.mkdir()
     with image.open("wb") as file:
         file.truncate(DISK_BYTES)
-    # No blocks are reserved for root, so that the disk can be completely full.
-    subprocess.run(["mkfs.ext4", "-q", "-m", "0", str(image)], check=True)
+    # No blocks are reserved for root, so that the disk can be completely full. They are smaller than a page.
+    subprocess.run(["mkfs.ext4", "-q", "-b", "1024", "-m", "0", str(image)], check=True)
     mounted = subprocess.run(["mount", "-o", "loop", str(image), str(engine.data_root)], check=False)
     if mounted.returncode:
         engine.close()
@@ -144,6 +145,38 @@ def test_a_disk_that_is_full_at_a_restart_is_said_and_outlived(small: tuple[Engi
     assert engine.json("/containers/kept/json")["State"]["Pid"] == pid
     engine.wait_for(lambda: engine.cli("run", "--rm", "busybox", "true", check=False).returncode == 0)
     assert engine.replay("verify").returncode == 0
+
+
+def test_an_engine_that_was_stopped_starts_on_a_full_disk_or_says_why_not(small: tuple[Engine, Disk]) -> None:
+    """With a few kilobytes left, SQLite's mapped index could end each start with SIGBUS."""
+    engine, disk = small
+    engine.stop()
+    disk.fill(spare_bytes=20_000)
+    engine.start()  # it gives up its reserve
+    assert engine.json("/images/json")
+    engine.stop()
+    disk.fill(spare_bytes=20_000)
+    with pytest.raises(AssertionError, match="no space left on device") as refusal:
+        engine.start()
+    engine.process = None
+    assert "Traceback" not in str(refusal.value)
+    assert engine.replay("verify").returncode == 0
+
+
+def test_who_filled_the_disk_is_named_and_its_space_comes_back(small: tuple[Engine, Disk], tmp_path: Path) -> None:
+    engine, disk = small
+    with standing_in(engine.name), running_registry(tmp_path) as registry:
+        registry.push("app", "v1", IMAGE)
+        engine.cli("run", "--name", "hog", "busybox", "sh", "-c", "cat /dev/zero > /big", check=False)
+        pull = engine.cli("pull", f"{registry.address}/app:v1", check=False)
+    assert "no space left on device" in pull.stderr
+    assert "Retrying" not in pull.stdout
+    engine.wait_for(lambda: "nearly full" in engine.log.read_text(), timeout_s=60)
+    why = " ".join(engine.replay("why").stdout.split())
+    assert "Most was taken by the files of container hog" in why
+    assert f"could not pull {registry.address}/app:v1" in why
+    engine.cli("rm", "hog")
+    engine.wait_for(lambda: free_bytes(disk.root) > DISK_BYTES // 4)
 
 
 @pytest.mark.parametrize("way", ["load", "pull"])

@@ -50,6 +50,7 @@ class Download:
         self.phase = Phase.BEGUN
         self.received = 0
         self.retry_in_s = 0.0
+        self.retry_reason = ""
         self.error: PortError | None = None
         self.watchers = 0
         self.attempt = 1
@@ -203,11 +204,13 @@ class Downloads:
                 download.enter(Phase.DOWNLOADING)
 
     async def _again(self, download: Download, error: PortError) -> None:
-        """Wait before the next attempt. Raises the error after the last attempt, or if it is not retriable."""
-        if not error.retriable or download.attempt >= self._attempts:
+        """Wait before the next attempt. Raises the error after the last attempt, if it is not retriable, and for
+        a full disk, which only the user can change."""
+        if not error.retriable or error.fault is Fault.DISK_FULL or download.attempt >= self._attempts:
             raise error
         logger.info("download of %s failed, attempt %d: %s", download.descriptor.digest, download.attempt, error)
         download.retry_in_s = self._retry_step_s * download.attempt
+        download.retry_reason = error.message
         download.attempt += 1
         download.enter(Phase.RETRYING)
         await trio.sleep(download.retry_in_s)

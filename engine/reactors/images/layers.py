@@ -20,6 +20,7 @@ from engine.aggregates.values.layers import chain_ids
 from engine.aggregates.values.reference import Reference
 from engine.drivers.ports.registry import Credentials
 from engine.drivers.ports.storage import BlobStore, Layer, LayerStore, Progress
+from engine.printable import printable
 from engine.reactors.images import messages
 from engine.reactors.images.downloads import Download, Downloads, Phase
 
@@ -147,7 +148,9 @@ def _words(download: Download) -> str:
             return "Verifying Checksum"
         case Phase.RETRYING:
             seconds = max(round(download.retry_in_s), 0)
-            return f"Retrying in {seconds} second{'' if seconds == 1 else 's'}"
+            return (
+                f"Retrying in {seconds} second{'' if seconds == 1 else 's'} ({printable(download.retry_reason[:200])})"
+            )
         case _:
             return "Downloading"
 

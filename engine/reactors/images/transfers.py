@@ -13,7 +13,7 @@ import trio
 
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause, Rejected
-from engine.aggregates.transfer import BeginTransfer, LeaseContent, ReportTransferFailed
+from engine.aggregates.transfer import CANCELLED, BeginTransfer, LeaseContent, ReportTransferFailed
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.errors import Fault, PortError
 from engine.reactors.base import ReactorContext
@@ -56,7 +56,7 @@ async def recorded_transfer(
         yield Transfer(context, transfer_id, own)
     except BaseException as error:
         failure = first_failure(error)
-        words = "cancelled by the client" if isinstance(failure, trio.Cancelled) else str(failure)
+        words = CANCELLED if isinstance(failure, trio.Cancelled) else str(failure)
         with trio.CancelScope(shield=True):
             full = isinstance(failure, PortError) and failure.fault is Fault.DISK_FULL
             kept_until = 0 if full or not kept else context.clock.now_ns() + LEASE_KEPT_NS

@@ -84,8 +84,13 @@ class LinuxStorage:
 
     async def sweep_once(self) -> int:
         """Do one round. Returns the number of deleted trees and files."""
-        await self.layers.settle()
-        await self.build_trees.settle()
+        try:
+            return await self._empty_trash()  # first, because the other steps need room on the disk
+        finally:
+            await self.layers.settle()
+            await self.build_trees.settle()
+
+    async def _empty_trash(self) -> int:
         if self.places.trash_is_empty():
             return 0
         outcome = await self.workers.run("empty_trash", {"trash": Bind(self.places.trash, writable=True)})

@@ -1,0 +1,63 @@
+"""Records what takes most space when the disk of the data root runs full, so that `replay why` can name it later."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from pathlib import Path
+
+import trio
+
+from engine.aggregates.daemon import DiskUser, ReportDiskFilled
+from engine.aggregates.decider import Cause
+from engine.api.context import ApiContext
+from engine.errors import PortError
+from engine.eventlog.disk_space import keep_reserve
+
+logger = logging.getLogger("ishmael")
+INTERVAL_S = 5.0
+LOW_SHARE, LOW_BYTES_MAX = 0.02, 1 << 30
+USERS_MAX = 3
+CAUSE = Cause(actor="reactor:engine", correlation="disk")
+
+
+async def watch_disk(context: ApiContext) -> None:
+    """Run until cancelled. Another event is recorded only after twice the threshold has been free in between."""
+    is_recorded = False
+    await trio.to_thread.run_sync(keep_reserve, Path(context.config.data_root))
+    while True:
+        await trio.sleep(INTERVAL_S)
+        with contextlib.suppress(PortError):  # the next round tries again
+            disk = await context.ports.build_trees.disk()
+            threshold = min(LOW_SHARE * disk.total, LOW_BYTES_MAX)
+            if disk.free < threshold and not is_recorded:
+                await _record(context, disk.free)
+                is_recorded = True
+            elif disk.free > 2 * threshold and is_recorded:
+                await trio.to_thread.run_sync(keep_reserve, Path(context.config.data_root))
+                is_recorded = False
+
+
+async def _record(context: ApiContext, free_bytes: int) -> None:
+    """Raises PortError."""
+    now = context.clock.now_ns()
+    users = [DiskUser(what=f"volume {state.name}", size=size) for state, size in await context.sizes.volumes()]
+    for state, size in await context.sizes.containers():
+        log_size = await trio.to_thread.run_sync(_size_of, context.ports.folders.path(state.container_id))
+        users.append(DiskUser(what=f"the files of container {state.name}", size=size))
+        users.append(DiskUser(what=f"the log of container {state.name}", size=log_size))
+    largest = sorted((user for user in users if user.size >= 1 << 20), key=lambda user: -user.size)[:USERS_MAX]
+    report = ReportDiskFilled(engine_id=context.engine_id, at=now, free_bytes=free_bytes, largest=tuple(largest))
+    await context.application.execute(report, cause=CAUSE)
+    logger.warning("the disk of %s is nearly full; `replay why` names what takes most", context.config.data_root)
+
+
+def _size_of(folder: str) -> int:
+    """Return the bytes in a container's folder, which only the engine writes to. Blocking."""
+    size = 0
+    for directory, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(OSError):  # a log was rotated
+                size += os.lstat(os.path.join(directory, name)).st_size
+    return size
