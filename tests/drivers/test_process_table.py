@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 
 import pytest
+import trio
+import trio.testing
 
-from engine.drivers.linux.process_table import ProcessTable, table
+from engine.drivers.linux.process_table import LISTINGS_MAX, ProcessTable, table
 from engine.errors import PortError
 
 
@@ -43,3 +45,20 @@ async def test_what_ps_refuses_is_told_in_its_words() -> None:
 async def test_options_that_exclude_a_list_of_pids_are_filtered_here() -> None:
     found = await ProcessTable().rows("-ef f", (os.getpid(),))
     assert [row[found["Titles"].index("PID")] for row in found["Processes"]] == [str(os.getpid())]
+
+
+async def test_many_requests_share_a_few_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+
+    async def never_ends(command: list[str], **options: object) -> None:
+        started.append(command)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(trio, "run_process", never_ends)
+    table = ProcessTable()
+    async with trio.open_nursery() as nursery:
+        for _ in range(100):
+            nursery.start_soon(table.rows, "-ef", (1,))
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert len(started) == LISTINGS_MAX

@@ -16,6 +16,8 @@ from engine.aggregates.values import regexp
 from engine.errors import Fault, PortError
 
 TIMEOUT_S = 10.0
+LISTINGS_MAX = 4
+"""Each is a process that reads all of /proc."""
 PORT_TIMEOUT_S = 2.0
 _USER = regexp.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
 _RENAMED = regexp.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
@@ -24,6 +26,9 @@ _RENAMED = regexp.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
 
 class ProcessTable:
     """The ProcessTable port."""
+
+    def __init__(self) -> None:
+        self._listings = trio.CapacityLimiter(LISTINGS_MAX)
 
     async def port_program(self, port: int, protocol: str) -> str:
         with trio.move_on_after(PORT_TIMEOUT_S), contextlib.suppress(OSError):
@@ -41,9 +46,10 @@ class ProcessTable:
             if column != "pid":
                 raise PortError("top", f'specifying "{column}={header}" is not allowed')
         words = arguments.split(" ")
-        done = await _ps([*words, "-q" + ",".join(map(str, pids))]) if pids else None
-        if done is None or done.returncode:
-            done = await _ps(words)  # some options (such as f) do not work with -q; `table` filters the pids anyway
+        async with self._listings:
+            done = await _ps([*words, "-q" + ",".join(map(str, pids))]) if pids else None
+            if done is None or done.returncode:
+                done = await _ps(words)  # some options (such as f) do not work with -q; `table` filters the pids anyway
         if done.returncode:
             complaint = done.stderr.decode(errors="replace").split("\n")[0]
             raise PortError("top", f"ps: {complaint or f'exit status {done.returncode}'}")
