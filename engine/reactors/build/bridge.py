@@ -73,7 +73,7 @@ GRAPH_CAPABILITIES = (
     "exec.mount.cache exec.mount.cache.sharing exec.mount.selector exec.mount.tmpfs exec.mount.tmpfs.size "
     "exec.mount.secret exec.mount.ssh exec.cgroup exec.secretenv exec.validexitcode file.base file.rm.wildcard "
     "file.copy.includeexcludepatterns file.copy.requiredpaths file.copy.alwaysreplaceexistingdestpaths "
-    "file.copy.modestring file.symlink.create constraints platform meta.ignorecache meta.description meta.exportcache "
+    "file.copy.modestring file.symlink.create constraints platform meta.ignorecache meta.description "
     "mergeop diffop exporter.multiple exporter.image.annotations exporter.image.attestations "
     "exporter.sourcedateepoch source.ocilayout source.buildop.llbfilename source.local.differ source.policy "
     "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "

@@ -164,8 +164,8 @@ class Build:
         """Steps from the cache that are not in the log yet."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
-        self.resolved: dict[tuple[str, ImagePlatform], tuple[ImageID, str]] = {}
-        """The image and the digest for a name and a platform, the same for all stages."""
+        self.resolved: dict[tuple[str, ImagePlatform, bool], tuple[ImageID, str]] = {}
+        """The image and the digest for a name, a platform and the mode `pull`; the same for all stages."""
         self.vertices: dict[Digest, Once[Result]] = {}
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""

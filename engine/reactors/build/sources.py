@@ -230,17 +230,17 @@ class Sources:
         """
         if mode not in ("", "default", "pull", "local"):
             raise Rejected(Reason.INVALID, f"invalid resolvemode: {mode}")
-        image_id, digest = build.resolved.get((name, platform), (ImageID(""), ""))
-        if (state := self._context.views.images.get(image_id)) is not None:
-            return state, digest
         reference = parse_reference(name).with_default_tag()
         must_ask = (mode == "pull" or build.settings.pull) and not reference.digest
+        image_id, digest = build.resolved.get((name, platform, must_ask), (ImageID(""), ""))
+        if (state := self._context.views.images.get(image_id)) is not None:
+            return state, digest
         if not must_ask and (state := self._local(name, platform)) is not None:
             digest = _digest_in(state, reference)
         else:
             current = await self._last_base(reference, build, platform, shown, must_ask)
             state, digest = current or await self._pull(reference, build, platform, shown, must_ask)
-        build.resolved[name, platform] = state.image_id, digest
+        build.resolved[name, platform, must_ask] = state.image_id, digest
         return state, digest
 
     async def _last_base(

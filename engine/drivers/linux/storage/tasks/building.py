@@ -113,6 +113,9 @@ def _copy(action: Action, target: Root, sources: list[Root]) -> None:
     destination = os.fsencode(action["dest"])
     if not action["create_dest"] and target.stat(split(target.resolve(destination))[0]) is None:
         raise TaskError("system", f"failed to stat {action['dest']}: no such file or directory")
+    for required in action["required"]:
+        if source.stat(source.resolve(os.fsencode(required), last=False)) is None:
+            raise TaskError("not found", f"{required} not found")
     path = None
     for path in _sources_of(action, source):
         if action["unpack"] and _unpacked(source, path, copier, target, destination, attributes):

@@ -114,6 +114,7 @@ class Action(TypedDict, total=False):
     timestamp: int
     owner: Owner | None
     include: list[str]
+    required: list[str]
     exclude: list[str]
     follow_symlink: bool
     dir_contents: bool
