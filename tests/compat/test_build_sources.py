@@ -91,6 +91,10 @@ def test_a_context_is_a_repository_an_archive_or_a_dockerfile_behind_a_url(
         status, said = engine.request("POST", f"/build?t=near&remote={quote(f'{server}/{place}', safe='')}")
         assert status == 200 and b"errorDetail" not in said, said
         assert engine.out("run", "--rm", "near", "cat", "/f") == text
+    write(tmp_path, {"compose.yaml": f"services:\n  web:\n    image: composed\n    build: {server}/app.git\n"})
+    done = engine.cli("compose", "--project-directory", str(tmp_path), "build", check=False)
+    if "requires buildx" not in done.stderr:  # a buildx that does not know its own version
+        assert engine.out("run", "--rm", "composed", "cat", "/f") == "top", done.stderr
 
 
 def test_add_brings_files_behind_urls(engine: Engine, server: str, tmp_path: Path) -> None:
