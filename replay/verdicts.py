@@ -116,6 +116,11 @@ def _removal(past: Past, end: Recorded, say: Wording) -> str:
 def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str], say: Wording) -> Verdict:
     """Describe problems of a running container, or else how it was started."""
     state, name = past.state, say.name
+    overdue = run.last(c.ContainerKillOverdue)
+    if overdue is not None:
+        text = f"{name} was killed, but {say.now('cannot end', 'could not end')}: {state.unkillable}. "
+        text += "This is usually a network share or a disk that does not answer; it ends as soon as that call returns."
+        return Verdict(text=text, at=overdue.time_ns, position=overdue.position, failure=True)
     paused = run.last(c.ContainerPauseRequested)
     if state.status in (Status.PAUSED, Status.PAUSING) and paused is not None:
         text = f"{person(paused.cause.actor)} paused {name} {say.times.at(paused.time_ns)}: "

@@ -92,6 +92,8 @@ def _of_container(event: Event) -> str:
         case c.ContainerExited():
             how = ", which was not observed" if event.lost else ", out of memory" if event.oom_killed else ""
             return f"exited with {exit_words(event.exit_code)}{how}"
+        case c.ContainerKillOverdue():
+            return f"outlived SIGKILL: {event.blocked}"
         case c.ContainerOutOfMemory():
             return "out of memory: the kernel killed a process in it"
         case c.ContainerCheckpointed():

@@ -77,3 +77,21 @@ def test_other_requests_are_served_while_a_hundred_wait_for_a_dead_share(engine:
             assert engine.json("/drift") is not None
             assert len(os.listdir(f"/proc/{engine.process.pid}/task")) < 60
         assert all(sock.recv(12).startswith(b"HTTP/1.1 ") for sock in waiting)
+
+
+def test_a_process_that_cannot_be_killed_fails_stop_and_removal_with_the_reason(engine: Engine, tmp_path: Path) -> None:
+    with mounted_share(tmp_path / "share") as share:
+        for name in ("stopped", "removed"):
+            engine.cli("run", "-d", "--name", name, "-v", f"{share.path}:/m", "busybox", "sleep", "1000")
+        share.drops_requests = True
+        for name in ("stopped", "removed"):
+            engine.cli("exec", "-d", name, "stat", "/m")
+        engine.wait_for(lambda: share.dropped >= 2)
+        with send(engine, "POST /containers/stopped/stop?t=0") as stop:
+            removal = engine.cli("rm", "-f", "removed", check=False).stderr
+            assert stop.recv(4096).startswith(b"HTTP/1.1 500")
+        assert "did not receive an exit event: stat (pid " in removal
+        for verb in ("kill", "restart"):
+            assert "did not receive an exit event" in engine.cli(verb, "stopped", check=False).stderr
+        assert "(state D)" in engine.replay("why", "stopped").stdout
+    engine.wait_for(lambda: engine.request("GET", "/containers/removed/json")[0] == 404)

@@ -28,6 +28,9 @@ class Share:
         self.answering = threading.Event()
         self.answering.set()
         self.is_closed = False
+        self.drops_requests = False
+        """Take requests and never answer them. Their callers cannot even be killed."""
+        self.dropped = 0
         self._fd = fd
 
     def serve(self) -> None:
@@ -38,7 +41,9 @@ class Share:
 
     def _answer(self, request: bytes) -> None:
         _, opcode, unique = struct.unpack_from("2IQ", request)
-        if opcode not in (_FORGET, _BATCH_FORGET):
+        if self.drops_requests:
+            self.dropped += 1
+        elif opcode not in (_FORGET, _BATCH_FORGET):
             body = {_INIT: _VERSION, _GETATTR: _ROOT}.get(opcode, b"")
             error = 0 if body else errno.ENOENT if opcode == _LOOKUP else errno.ENOSYS
             os.write(self._fd, struct.pack("IiQ", 16 + len(body), -error, unique) + body)

@@ -149,6 +149,14 @@ class ReportOutOfMemory(ContainerCommand, frozen=True, kw_only=True):
     count: int
 
 
+class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerKillOverdue`."""
+
+    run: int
+    at: int
+    blocked: str
+
+
 class ReportExited(ContainerCommand, frozen=True, kw_only=True):
     """lost: the exit was not observed because the supervisor died too; the code is 255 then. ran_for_ns: measured with
     a monotonic clock; None if it was not measured, and the times of start and exit are used instead. signal: as in

@@ -153,6 +153,15 @@ class ContainerOutOfMemory(Event, frozen=True, kw_only=True):
     count: int
 
 
+class ContainerKillOverdue(Event, frozen=True, kw_only=True):
+    """Processes have outlived SIGKILL for ten seconds. blocked: which ones, and where they wait in the kernel."""
+
+    NAME: ClassVar[str] = "container.kill_overdue"
+    run: int
+    at: int
+    blocked: str
+
+
 class ContainerExited(Event, frozen=True, kw_only=True):
     """signal: the one that ended the process, 0 when it exited by itself; None in older logs, and where only the code
     is known."""
@@ -363,6 +372,7 @@ ContainerEvent = (
     | ContainerUnpaused
     | ContainerFreezeFailed
     | ContainerOutOfMemory
+    | ContainerKillOverdue
     | ContainerExited
     | ContainerStopped
     | ContainerRestartScheduled

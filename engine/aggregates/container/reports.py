@@ -31,6 +31,7 @@ ReportCommand = (
     | c.ReportUnpaused
     | c.ReportFreezeFailed
     | c.ReportOutOfMemory
+    | c.ReportKillOverdue
     | c.ReportExited
     | c.ReportHealth
     | c.ReportStopOverdue
@@ -79,6 +80,10 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
             news = state.alive and command.run == state.run and command.count > state.ooms
             event = e.ContainerOutOfMemory(run=command.run, at=command.at, count=command.count)
             return (event,) if news else ()
+        case c.ReportKillOverdue():
+            is_news = state.alive and command.run == state.run and not state.unkillable
+            overdue = e.ContainerKillOverdue(run=command.run, at=command.at, blocked=command.blocked)
+            return (overdue,) if is_news else ()
         case c.ReportExited():
             return _with_update(state, _exited(state, command))
         case c.ReportHealth():

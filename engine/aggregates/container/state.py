@@ -124,6 +124,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     manually_stopped: bool = False
     kill_signal: int = 0
     """SIGKILL while a kill is in progress: repeated until the process has ended."""
+    unkillable: str = ""
+    """Describes the processes that have outlived SIGKILL, until they end."""
     restart_count: int = 0
     restart_delay_ms: int = 0
     restart_due_at: int = 0
@@ -247,6 +249,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, checkpointing=None)
         case e.ContainerOutOfMemory():
             return replace(state, ooms=event.count, oom_killed=True)
+        case e.ContainerKillOverdue():
+            return replace(state, unkillable=event.blocked)
         case e.ContainerExited():
             return _exited(state, event)
         case e.ContainerStopped():
@@ -390,6 +394,7 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         ),
         ports=(),
         kill_signal=0,
+        unkillable="",
         connecting=(),
         disconnecting=(),
         frozen_by_commit=False,

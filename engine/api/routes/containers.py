@@ -242,7 +242,8 @@ class Verbs:
 
         # CTR-10: the stop continues if the client disconnects.
         asked = partial(self._execute_at_rest, state, wish, cause)
-        await self._ended(await outlasting(self._context.lasting, asked, current_request().new_charge()))
+        stopping = await outlasting(self._context.lasting, asked, current_request().new_charge())
+        await self._ended(stopping, f"cannot stop container: {state.name}: ")
 
     async def restart(self, state: ContainerState, query: Query, cause: Cause) -> None:
         """moby reports every refusal of a restart as an error of the server (daemon/restart.go)."""
@@ -261,6 +262,7 @@ class Verbs:
             await self._start_or_record(state, command, cause)
         else:
             await self._execute((command,), cause)
+            await self._ended(state, "")
             await self._begun_again(command, before, cause)
         await self._started(state.container_id)
 
@@ -293,13 +295,17 @@ class Verbs:
         assert timeout_s is not None, "there is a default"
         return signal, stop_deadline(now_ns, timeout_s)
 
-    async def _ended(self, state: ContainerState) -> None:
+    async def _ended(self, state: ContainerState, failure: str) -> None:
+        """Wait for the end of a run. Raises Rejected, with `failure` before the reason, if it outlives SIGKILL."""
         run = state.run
 
         def over(now: ContainerState) -> bool:
-            return now.run != run or not now.alive
+            return now.run != run or not now.alive or bool(now.unkillable)
 
-        await self._context.pump.until(CONTAINER, state.container_id, over)
+        after = await self._context.pump.until(CONTAINER, state.container_id, over)
+        if after.run == run and after.unkillable:
+            reason = f"tried to kill container, but did not receive an exit event: {after.unkillable}"
+            raise Rejected(Reason.SYSTEM, f"{failure}{reason}")
 
     async def kill(self, state: ContainerState, signal: int, cause: Cause) -> None:
         def wish(now: ContainerState) -> c.KillContainer:
@@ -307,7 +313,7 @@ class Verbs:
 
         state = await self._execute_at_rest(state, wish, cause)
         if signal == SIGKILL:
-            await self._ended(state)
+            await self._ended(state, f"cannot kill container: {state.name}: ")
 
     async def freeze(
         self, verb: type[c.PauseContainer | c.UnpauseContainer], state: ContainerState, query: Query, cause: Cause
@@ -341,6 +347,8 @@ class Verbs:
 
         if not self._newest(state.container_id).removes_itself:
             await self._execute_at_rest(state, wish, cause, freezing=True)
+        failure = f'cannot remove container "{state.name}": could not kill container: '
+        await self._ended(self._newest(state.container_id), failure)
         await self.removed(state.container_id)
 
     async def unlink(self, name: str, cause: Cause) -> None:

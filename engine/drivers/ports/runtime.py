@@ -300,3 +300,7 @@ class Meter(Protocol):
     async def processes(self, container_id: str) -> tuple[int, ...]:
         """Return the host pids in the container's cgroup, sorted."""
         ...
+
+    async def survivors(self, container_id: str) -> str:
+        """Describe the processes that are left after SIGKILL, and what they wait for; "" if there are none."""
+        ...

@@ -97,6 +97,17 @@ class Ends:
             with trio.move_on_after(KILL_AGAIN_S if signal == SIGKILL else math.inf):
                 await self._ended(container_id, run)
                 return
+            await self._report_survivors(container_id, run)
+
+    async def _report_survivors(self, container_id: ContainerID, run: int) -> None:
+        """Record why SIGKILL has no effect. Clients that wait for the end then get an error; the kill goes on."""
+        if self._context.container(container_id).unkillable:
+            return
+        if blocked := await self._context.ports.meter.survivors(container_id):
+            now = self._context.clock.now_ns()
+            overdue = c.ReportKillOverdue(container_id=container_id, run=run, at=now, blocked=blocked)
+            await self._context.report(NAME, f"kill:{container_id}:{run}", overdue)
+            logger.warning("container %s has outlived SIGKILL: %s", container_id, blocked)
 
     async def _ended(self, container_id: ContainerID, run: int) -> None:
         def over(state: ContainerState) -> bool:

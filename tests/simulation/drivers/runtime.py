@@ -284,6 +284,10 @@ class SimulatedRuntime:
         await trio.lowlevel.checkpoint()
         return tuple(sorted(p.pid for p in self._machine.processes.values() if p.group == container_id))
 
+    async def survivors(self, container_id: str) -> str:
+        """Simulated processes never outlive SIGKILL."""
+        return ""
+
 
 def namespace_of(machine: Machine, fd: int) -> Namespace:
     """Identify the namespace by the pipe behind a descriptor, because numbers are reused and pipes are not."""

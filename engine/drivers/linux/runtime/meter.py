@@ -17,6 +17,7 @@ import trio
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.supervisor.kernel import status_fields
+from engine.drivers.linux.runtime.survivors import describe_survivors
 from engine.drivers.ports.runtime import Sample
 
 NETWORK_COLUMNS = (
@@ -115,6 +116,10 @@ class LinuxMeter:
             return await trio.to_thread.run_sync(_beside, self._runtime.pid_of(container_id), limiter=self._limiter)
         root = facts.mountpoint("pids") or facts.mountpoint("memory") or facts.unified
         return await trio.to_thread.run_sync(members, root + path, limiter=self._limiter)
+
+    async def survivors(self, container_id: str) -> str:
+        pids = await self.processes(container_id)
+        return await trio.to_thread.run_sync(describe_survivors, pids, limiter=self._limiter)
 
 
 def members(directory: str) -> tuple[int, ...]:
