@@ -1,12 +1,15 @@
 """Installs the engine, or packs it: `python -m scripts.package install|uninstall|deb`. See docs/operating.md.
 
-Both ways lay out the same files. `PREFIX/lib/ishmael` is a virtual environment of the system's Python with the locked
-libraries, so the engine runs with the versions that were tested. deploy/lifecycle sets up the service.
+Both ways lay out the same files. Each build is a virtual environment of the system's Python with the locked libraries,
+in `PREFIX/lib/ishmael/versions/BUILD`. The commands are links through `current`, and name the interpreter of their own
+build. So a process keeps its code for its life, whatever is installed later. deploy/lifecycle switches `current`,
+removes unused builds, and sets up the service.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import re
 import shutil
@@ -25,6 +28,8 @@ ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OWN_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 HOME = "lib/ishmael"
+UNPACKED = f"{HOME}/unpacked"
+"""Where a build is laid out. An upgrade of the package replaces these files, so nothing runs from here."""
 FILES = {
     f"{HOME}/lifecycle": "deploy/lifecycle",
     "lib/systemd/system/ishmael.service": "deploy/ishmael.service",
@@ -74,22 +79,28 @@ def build_wheel(scratch: Path) -> Path:
     return next(scratch.glob("*.whl"))
 
 
-def lay_out_files(tree: Path, prefix: str, python: str) -> Path:
+def lay_out_files(tree: Path, prefix: str, python: str, build: str) -> Path:
     """Write all files but the Python packages into `tree`, which will be `prefix`. Returns the folder for those."""
     for target, source in FILES.items():
         _copy(ROOT / source, tree / target, {"PREFIX": prefix})
+    (tree / "bin").mkdir(exist_ok=True)
+    interpreter = f"{prefix}/{HOME}/versions/{build}/bin/python"
     for command, entry in PROJECT["scripts"].items():
         module, _, function = entry.partition(":")
-        text = f"#!{prefix}/{HOME}/bin/python -I\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
-        _write(tree / "bin" / command, text, 0o755)
-    _write(tree / HOME / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n", 0o644)
-    (tree / HOME / "bin").mkdir()
-    (tree / HOME / "bin/python").symlink_to(f"/usr/bin/python{python}")
-    return tree / HOME / f"lib/python{python}/site-packages"
+        text = f"#!{interpreter} -I\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
+        _write(tree / UNPACKED / "bin" / command, text, 0o755)
+        (tree / "bin" / command).symlink_to(f"{prefix}/{HOME}/current/bin/{command}")
+    _write(tree / UNPACKED / "build", f"{build}\n", 0o644)
+    _write(tree / UNPACKED / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n", 0o644)
+    (tree / UNPACKED / "bin/python").symlink_to(f"/usr/bin/python{python}")
+    return tree / UNPACKED / f"lib/python{python}/site-packages"
 
 
-def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> None:
-    packages, lock = lay_out_files(tree, prefix, python), wheel.with_name("runtime.lock")
+def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> str:
+    """Return the name of the build."""
+    digest = hashlib.sha256(wheel.read_bytes() + runtime_lock().encode() + python.encode()).hexdigest()
+    build = f"{PROJECT['version']}-{digest[:12]}"
+    packages, lock = lay_out_files(tree, prefix, python, build), wheel.with_name("runtime.lock")
     lock.write_text(runtime_lock())
     target = ("install", "--no-compile", "--target", packages, "--python-version", python, "--only-binary=:all:")
     _pip(*target, "--require-hashes", "-r", lock)
@@ -98,13 +109,14 @@ def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> None:
     for service in (packages / "botocore/data").iterdir():
         if service.is_dir() and service.name not in AWS_SERVICES:
             shutil.rmtree(service)
+    return build
 
 
 def deb(scratch: Path, output: Path, python: str, versions: Sequence[str]) -> None:
     """Write the wheel, and a package with each version number for the releases that have this version of Python."""
     tree, wheel = scratch / "tree", build_wheel(scratch)
-    _lay_out(tree / "usr", "/usr", python, wheel)
-    _compile(tree, python)
+    build = _lay_out(tree / "usr", "/usr", python, wheel)
+    _compile(tree / "usr" / UNPACKED, python, f"/usr/{HOME}/versions/{build}")
     output.mkdir(parents=True, exist_ok=True)
     print(shutil.copy(wheel, output), flush=True)
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
@@ -115,14 +127,14 @@ def deb(scratch: Path, output: Path, python: str, versions: Sequence[str]) -> No
         subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
 
 
-def _compile(tree: Path, python: str) -> None:
-    """Add the bytecode if this machine has that Python, and the file that says so to deploy/debian/postinst."""
+def _compile(folder: Path, python: str, installed_as: str) -> None:
+    """Add the bytecode if this machine has that Python, and the file that says so to deploy/lifecycle."""
     interpreter = sys.executable if python == OWN_PYTHON else shutil.which(f"python{python}")
-    arguments = ["-m", "compileall", "-q", "-s", str(tree), "-p", "/", str(tree / "usr" / HOME)]
+    arguments = ["-m", "compileall", "-q", "-d", installed_as, str(folder)]
     # pyenv has every version on PATH, but runs only the chosen one.
     environment = os.environ | {"PYENV_VERSION": python}
     if interpreter and not subprocess.call([interpreter, *arguments], env=environment):
-        (tree / "usr" / HOME / "compiled").touch()
+        (folder / "compiled").touch()
     else:
         print(f"No python{python} has compiled the package, so each installation will.", file=sys.stderr)
 
@@ -130,24 +142,27 @@ def _compile(tree: Path, python: str) -> None:
 def install(scratch: Path, prefix: str, destination: str) -> None:
     """Install or upgrade. With a destination, only copy the files there."""
     tree, target = scratch / "tree", Path(destination + prefix)
-    _lay_out(tree, prefix, OWN_PYTHON, build_wheel(scratch))
-    home, new, old = target / HOME, target / f"{HOME}.new", target / f"{HOME}.old"
-    for stale in (new, old):
-        shutil.rmtree(stale, ignore_errors=True)
-    new.parent.mkdir(parents=True, exist_ok=True)
-    shutil.move(tree / HOME, new)
-    subprocess.run([sys.executable, "-m", "compileall", "-q", "-d", f"{prefix}/{HOME}", new], check=True)
-    if upgrade := home.exists():
-        if not destination and subprocess.call([new / "bin/python", "-I", "-m", "engine", "dry-run"]):
-            shutil.rmtree(new)
-            raise SystemExit("The installed version was not replaced.")
-        home.rename(old)
-    new.rename(home)
-    shutil.rmtree(old, ignore_errors=True)
-    for source in filter(Path.is_file, tree.rglob("*")):
-        _copy(source, target / source.relative_to(tree), {})
+    build = _lay_out(tree, prefix, OWN_PYTHON, build_wheel(scratch))
+    _compile(tree / UNPACKED, OWN_PYTHON, f"{prefix}/{HOME}/versions/{build}")
+    home = target / HOME
+    is_upgrade = (home / "current").exists()
+    shutil.rmtree(target / UNPACKED, ignore_errors=True)
+    home.mkdir(parents=True, exist_ok=True)
+    shutil.move(tree / UNPACKED, target / UNPACKED)
+    # The installed files, and the service's among them, stay until the new build has passed its dry run.
+    activation = [tree / HOME / "lifecycle", "stage" if destination else "activate", home]
+    if subprocess.call(["sh", *activation]):
+        raise SystemExit(1)
+    for source in tree.rglob("*"):
+        path = target / source.relative_to(tree)
+        if source.is_symlink():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.unlink(missing_ok=True)
+            path.symlink_to(source.readlink())
+        elif source.is_file():
+            _copy(source, path, {})
     if not destination:
-        subprocess.run([home / "lifecycle", "upgraded" if upgrade else "installed"], check=True)
+        subprocess.run([home / "lifecycle", "upgraded" if is_upgrade else "installed"], check=True)
 
 
 def uninstall(prefix: str, destination: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -128,10 +129,54 @@ def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Pa
         wanted = {str(path.relative_to(ROOT)) for path in sources if path.suffix in (".py", ".json", ".js", ".bin")}
         assert wanted <= set(wheel.namelist())
     assert "\ntrio==" in package.runtime_lock() and "\npytest==" not in package.runtime_lock()
-    package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON)
+    package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON, "1")
     assert "ExecStart=/opt/bin/ishmaeld" in (tmp_path / "opt/lib/systemd/system/ishmael.service").read_text()
     package.uninstall("/opt", str(tmp_path))
     assert all(path.is_dir() for path in (tmp_path / "opt").rglob("*"))
+
+
+STAND_IN = """
+import sys
+
+def main():
+    if sys.argv[1:] == ["dry-run"]:
+        return %d
+    print("started", flush=True)
+    sys.stdin.read()
+    from engine.late import BUILD
+    print(BUILD)
+"""
+
+
+def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
+    """The engine imports the swarm and the builder late, and starts processes from its files all the time."""
+    home = tmp_path / package.HOME
+
+    def install(build: str, dry_run_status: int = 0) -> int:
+        for replaced in (tmp_path / package.UNPACKED, tmp_path / "bin"):
+            shutil.rmtree(replaced, ignore_errors=True)
+        engine = package.lay_out_files(tmp_path, str(tmp_path), package.OWN_PYTHON, build) / "engine"
+        engine.mkdir(parents=True)
+        (engine / "__main__.py").write_text(STAND_IN % dry_run_status)
+        (engine / "late.py").write_text(f"BUILD = {build!r}")
+        return subprocess.call([home / "lifecycle", "activate"])
+
+    def start() -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            [tmp_path / "bin/ishmaeld"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+        assert process.stdout.readline() == "started\n"
+        return process
+
+    if not Path(f"/usr/bin/python{package.OWN_PYTHON}").exists():
+        pytest.skip("an installation uses the system's Python")
+    assert install("first") == 0
+    running = start()
+    assert (install("second"), install("third"), install("refused", 1)) == (0, 0, 1)
+    assert running.communicate()[0] == "first\n"
+    assert start().communicate()[0] == "third\n"
+    assert install("fourth") == 0
+    assert sorted(os.listdir(home / "versions")) == ["fourth", "third"]
 
 
 def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_path: Path) -> None:
