@@ -63,11 +63,19 @@ def main(programs: Path, pattern: str) -> int:
 
 def _look_alike() -> TestImage:
     """Debian's busybox lacks `adduser`, and the image of our tests lacks the usual users."""
-    layer = io.BytesIO(busybox_layer())
-    with tarfile.open(fileobj=layer, mode="a") as tar:
-        users = {"root": 0, "daemon": 1, "bin": 2, "nobody": 65534}
-        add(tar, "etc/passwd", "".join(f"{name}:x:{n}:{n}::/{name}:/bin/sh\n" for name, n in users.items()).encode())
-        add(tar, "etc/group", "".join(f"{name}:x:{n}:\n" for name, n in users.items()).encode())
+    users = {"root": 0, "daemon": 1, "bin": 2, "nobody": 65534}
+    files = {
+        "etc/passwd": "".join(f"{name}:x:{n}:{n}::/{name}:/bin/sh\n" for name, n in users.items()),
+        "etc/group": "".join(f"{name}:x:{n}:\n" for name, n in users.items()) + "wheel:x:10:root\n",
+        "etc/alpine-release": "3.20.0\n",
+    }
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=io.BytesIO(busybox_layer())) as busybox, tarfile.open(fileobj=layer, mode="w") as tar:
+        for entry in busybox:
+            if entry.name not in files:
+                tar.addfile(entry, busybox.extractfile(entry) if entry.isreg() else None)
+        for name, text in files.items():
+            add(tar, name, text.encode())
         add(tar, "bin/adduser", ADDUSER, 0o755)
     return image_of(layer.getvalue())
 
