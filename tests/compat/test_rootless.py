@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.buildx import install_buildx
 from tests.support.processes import everybody
 from tests.support.registry import tool
 from tests.support.rootless import FIRST_SUBORDINATE, USER, RootlessEngine
@@ -107,6 +108,12 @@ def test_files_belong_to_the_user_and_its_subordinate_ids(own: RootlessEngine) -
     )
     assert "Permission denied" in done.stderr
     assert [(own.home / name).stat().st_uid for name in "ab"] == [USER, FIRST_SUBORDINATE + 6]
+
+
+def test_a_step_gets_its_secret(own: RootlessEngine, tmp_path: Path) -> None:
+    install_buildx(own)
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN --mount=type=secret,id=s,uid=7 grep -q / /run/secrets/s")
+    own.cli("build", "--secret", "id=s,env=PATH", str(tmp_path))
 
 
 def test_a_replaced_folder_stays_replaced_in_builds_commits_and_archives(
