@@ -9,6 +9,8 @@ from engine.aggregates.values import regexp
 ARGUMENT = "build-arg:"
 _PRIVATE = (ARGUMENT, "context:", "label:", "input-metadata:", "cache-imports")
 _USER = regexp.compile(r"://([^/@\s]+)@")
+_BLANK = "\ud800"
+"""No text in UTF-8 has it."""
 _NAME_LENGTH_MAX = 64
 _SECRET_LENGTH_MIN = 8
 """Shorter values (`1`, `dev`) occur in texts by chance."""
@@ -31,16 +33,17 @@ def without_arguments(text: str, options: Mapping[str, str]) -> str:
         for name, value in options.items()
         if name.startswith(ARGUMENT) and len(value) >= _SECRET_LENGTH_MIN and value in text
     }
-    pieces = [text]  # Names have odd indexes, and are not searched again.
+    # Longer values come first. Where one was found, the text is blanked, so that no shorter one is found inside it.
+    remaining, occurrences = text, []
     for value in sorted(names, key=len, reverse=True):
-        pieces = [
-            part
-            for index, piece in enumerate(pieces)
-            for part in ([piece] if index % 2 else _split_around(piece, value, names[value]))
-        ]
-    return without_credentials("".join(pieces))
-
-
-def _split_around(text: str, value: str, name: str) -> list[str]:
-    """Split a text at a value, and put the name between the parts."""
-    return [piece for part in text.split(value) for piece in (name, part)][1:]
+        start = remaining.find(value)
+        while start >= 0:
+            occurrences.append((start, value))
+            start = remaining.find(value, start + len(value))
+        remaining = remaining.replace(value, _BLANK * len(value))
+    pieces: list[str] = []
+    position = 0
+    for start, value in sorted(occurrences):
+        pieces += (text[position:start], names[value])
+        position = start + len(value)
+    return without_credentials("".join(pieces) + text[position:])

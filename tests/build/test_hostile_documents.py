@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from contextlib import suppress
 
 import pytest
@@ -77,3 +78,13 @@ def test_the_log_gets_no_secret_of_the_options() -> None:
     options = {"build-arg:A": "swordfish", "context": "https://me:swordfish@host/a.git", "cache-imports": "swordfish"}
     assert "swordfish" not in str(without_values(options))
     assert without_arguments("RUN get swordfish http://token@host", options) == "RUN get $A http://xxxxx@host"
+
+
+def test_thousands_of_arguments_are_hidden_in_little_time() -> None:
+    options = {f"build-arg:A{number}": f"value-{number:05}" for number in range(3000)}
+    options["build-arg:LONG"] = "value-00001 value-00002"
+    began = time.thread_time()
+    hidden = without_arguments(" ".join(options.values()), options)
+    assert time.thread_time() - began < 1
+    assert hidden.startswith("$A0 $LONG $A3 $A4 ")
+    assert "value" not in hidden
