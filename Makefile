@@ -182,7 +182,12 @@ docs: setup
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
 	$(BIN)/python -m tests.support.rows
 
-setup: $(SYSTEM) $(SETUP) $(RUNNER).bin
+setup: $(SYSTEM) $(SETUP) $(RUNNER).bin $(VENV)/.compiled
+
+# Where Python may not write bytecode (PYTHONDONTWRITEBYTECODE, another user), every start would take twice as long.
+$(VENV)/.compiled: $(SETUP) $(shell find engine replay -name '*.py')
+	@$(BIN)/python -m compileall -q engine replay
+	@touch $@
 
 # Optional: without it, the interpreter makes the first steps of containers (docs/design/runtime.md).
 $(RUNNER).bin: $(RUNNER).c
@@ -205,7 +210,6 @@ $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 	@$(BIN)/pip install -qq --disable-pip-version-check --require-hashes -r requirements.lock
 	@$(BIN)/pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --editable . \
 	  --config-settings editable_mode=compat
-	@$(BIN)/python -m compileall -q engine replay
 	@touch $@
 
 # Programs for tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
