@@ -9,7 +9,7 @@ SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/runtime/supervisor/runner
 PACKAGES := python3-venv busybox-static netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
 
-.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services stack stack-update crash-swarm guest hunt
+.PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services simulate-trouble stack stack-update crash-swarm guest hunt
 
 demo: setup
 	@$(BIN)/python scripts/demo.py
@@ -109,6 +109,11 @@ simulate-swarm: setup
 simulate-services: SEEDS = 1000
 simulate-services: setup
 	$(BIN)/python -m tests.simulation --services --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
+
+# A swarm whose disks go back, whose addresses change and whose backup is restored. `make test` runs 3.
+simulate-trouble: SEEDS = 2000
+simulate-trouble: setup
+	$(BIN)/python -m tests.simulation --trouble --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
 
 # A shop with nginx, Redis and PostgreSQL on four real engines, which fail under load. Needs root and apt; three minutes.
 stack: setup tools

@@ -29,6 +29,7 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="copy the log of the (last) seed here")
     parser.add_argument("--swarm", action="store_true", help="several engines that form a swarm")
     parser.add_argument("--services", action="store_true", help="a swarm that runs services")
+    parser.add_argument("--trouble", action="store_true", help="a swarm whose disks, addresses and clocks are changed")
     given = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # Sets of strings have another order in each process, so a seed would not be reproducible.
@@ -36,7 +37,7 @@ def main() -> int:
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})
     seeds = given.seed or range(given.first, given.first + given.count)
     began, failed, done, lives, events, requests = time.monotonic(), [], 0, 0, 0, 0
-    for outcome in outcomes(seeds, given.jobs, given.keep, swarm=given.swarm, services=given.services):
+    for outcome in outcomes(seeds, given.jobs, given.keep, given):
         done, lives = done + 1, lives + outcome.lives
         events, requests = events + outcome.events, requests + outcome.requests
         if given.seed:
@@ -53,12 +54,14 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def outcomes(seeds: Iterable[int], jobs: int, keep: Path | None, *, swarm: bool, services: bool) -> Iterator[Any]:
+def outcomes(seeds: Iterable[int], jobs: int, keep: Path | None, kind: argparse.Namespace) -> Iterator[Any]:
     """Yield the outcome of each seed, in order; with several jobs from other processes."""
     # Imported here, after the process has its hash seed.
-    if services:
+    if kind.trouble:
+        from tests.simulation.swarm.trouble import run
+    elif kind.services:
         from tests.simulation.swarm.services import run
-    elif swarm:
+    elif kind.swarm:
         from tests.simulation.swarm.simulation import run
     else:
         from tests.simulation.simulation import run

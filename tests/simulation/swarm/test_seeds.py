@@ -34,3 +34,8 @@ def test_a_seed_is_repeatable() -> None:
 def test_whatever_goes_wrong_services_end_as_asked_and_nothing_runs_twice() -> None:
     """SWM-11, SWM-12, SWM-20, SWM-21."""
     assert "; 0 failed" in simulate("--services", "1", "2", "3", "4")
+
+
+def test_a_swarm_in_trouble_reports_what_is_true_and_recovers() -> None:
+    """SWM-20, SWM-22."""
+    assert "; 0 failed" in simulate("--trouble", "1", "2", "3")
