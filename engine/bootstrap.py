@@ -151,6 +151,7 @@ async def _serve(
         trio.lowlevel.add_instrument(StallReporter())
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
+        nursery.start_soon(engine.watch_conditions, lambda: tls.validities if tls else {}, name="conditions")
         run_forever(nursery, "disk watch", engine.watch_disk)
         run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)

@@ -45,7 +45,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     """Yield the events from a position on that `failures` needs, which are few even on a busy host."""
     refusing, latest = False, 0
-    for each in reader.events(after=first - 1, kinds=("daemon", *KINDS)):
+    for each in reader.events(after=first - 1, kinds=("daemon", "conditions", *KINDS)):
         refusing = refusing or each.kind == "refusal"
         sequel = refusing and isinstance(each.event, c.ContainerCreated)
         bad = isinstance(each.event, _TROUBLES) and _is_bad(each)

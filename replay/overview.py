@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from engine.aggregates.decider import Recorded
+from replay.conditions import condition_failures
 from replay.failures import Failure, failures
 from replay.local_time import LocalTime
 from replay.log_end import end_of
@@ -23,5 +24,10 @@ def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[R
         swarm = SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
         found = (*swarm.failures(events), *TaskStories(swarm).failures(events))
         return tuple(sorted(found, key=lambda failure: -failure.position))
-    own = (*failures(reader, events, partial(network_name, reader), log_end=end_of(reader)), *outages(events))
+    first, last = (events[0].position, events[-1].position) if events else (reader.head + 1, reader.head)
+    own = (
+        *failures(reader, events, partial(network_name, reader), log_end=end_of(reader)),
+        *outages(events),
+        *condition_failures(reader, first, last),
+    )
     return tuple(sorted(own, key=lambda failure: -failure.time_ms))

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Callable, Iterable
 
 from engine.aggregates import (
+    conditions,
     content,
     daemon,
     drift,
@@ -230,6 +231,10 @@ def _of_engine(event: Event) -> str:
             return "found its disk nearly full"
         case daemon.SupervisorLost():
             return "lost the process that holds all containers"
+        case conditions.ConditionRaised():
+            return f"has a problem: {event.condition.cause}"
+        case conditions.ConditionCleared():
+            return f"no longer so: {event.condition.cause}"
         case drift.DriftFound():
             return "differs from the log: " + "; ".join(each.sentence for each in event.differences)
         case drift.DriftMended():

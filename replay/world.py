@@ -43,7 +43,14 @@ PEOPLE_KINDS = (
 )
 """Aggregates whose objects users name, in the order of the search. The others are ledgers."""
 
-SINGLE = {"cluster": "swarm", "membership": "engine", "daemon": "engine", "drift": "host", "refusal": "a client"}
+SINGLE = {
+    "cluster": "swarm",
+    "membership": "engine",
+    "daemon": "engine",
+    "drift": "host",
+    "conditions": "host",
+    "refusal": "a client",
+}
 """Aggregates whose objects users do not tell apart, and their name for users."""
 
 

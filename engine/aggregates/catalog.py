@@ -11,6 +11,7 @@ from engine.aggregates import (
     build,
     build_cache,
     cluster,
+    conditions,
     config,
     content,
     cursor,
@@ -43,6 +44,7 @@ CONTAINER = container.DECIDER
 CONTENT = content.DECIDER
 CURSOR = cursor.DECIDER
 DAEMON = daemon.DECIDER
+CONDITIONS = conditions.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
@@ -68,6 +70,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     CURSOR,
     DAEMON,
     DRIFT,
+    CONDITIONS,
     EXEC,
     GRANTS,
     IMAGE,

@@ -23,6 +23,7 @@ from engine.aggregates.node import NodeState
 from engine.aggregates.plugin import PluginState
 from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.aggregates.values.commit import CommitRequest
+from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.config import ContainerConfig, EndpointConfig, HostConfig
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.health import Health
@@ -252,9 +253,6 @@ class ManagedPlugins(Protocol):
 class Drift(Protocol):
     """The differences between the log and the machine (docs/design/drift.md)."""
 
-    @property
-    def warnings(self) -> tuple[str, ...]: ...
-
     async def look(self) -> tuple[Outcome, ...]: ...
 
     async def mend(self) -> tuple[Outcome, ...]: ...
@@ -420,7 +418,5 @@ class ApiContext:
     """None in a read-only engine."""
     drift: Drift | None = None
     """Compares the log with the machine. May be None in tests."""
-    damage: Callable[[], Sequence[str]] = tuple
-    """Sentences about lost data in the engine's own files; empty if there is none."""
-    commit_failure: Callable[[], str] = str
-    """Why the last commit failed; "" if it did not."""
+    conditions: Callable[[], Sequence[Condition]] = tuple
+    """What is wrong now (docs/health.md)."""

@@ -14,10 +14,10 @@ from engine.aggregates.decider import Cause
 from engine.api.context import ApiContext
 from engine.errors import PortError
 from engine.eventlog.disk_space import keep_reserve
+from engine.reactors.conditions.checks import low_space_bytes
 
 logger = logging.getLogger("ishmael")
 INTERVAL_S = 5.0
-LOW_SHARE, LOW_BYTES_MAX = 0.02, 1 << 30
 USERS_MAX = 3
 CAUSE = Cause(actor="reactor:engine", correlation="disk")
 
@@ -30,7 +30,7 @@ async def watch_disk(context: ApiContext) -> None:
         await trio.sleep(INTERVAL_S)
         with contextlib.suppress(PortError):  # the next round tries again
             disk = await context.ports.build_trees.disk()
-            threshold = min(LOW_SHARE * disk.total, LOW_BYTES_MAX)
+            threshold = low_space_bytes(disk.total)
             if disk.free < threshold and not is_recorded:
                 await _record(context, disk.free)
                 is_recorded = True

@@ -1,4 +1,5 @@
-"""`ishmaeld doctor`: lists the differences between the log and the machine, and repairs them with `--repair`.
+"""`ishmaeld doctor`: lists the engine's conditions and the differences between the log and the machine, and repairs
+the differences with `--repair`.
 
 Asks a running engine, or examines the data of a stopped one, and formats the result. The engine finds and repairs the
 differences (docs/design/drift.md). Takes the flags of the engine that it examines.
@@ -16,6 +17,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from engine.aggregates.values.condition import Severity
 from engine.aggregates.values.drift import Outcome
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
@@ -27,7 +29,7 @@ BESIDE_DOCKER = "/run/ishmael.sock"
 """The socket of an installation on a host that has Docker (deploy/lifecycle)."""
 COMMAND = "doctor"
 WELL, ILL, UNKNOWN = 0, 1, 2
-"""Exit statuses: no difference is left, some are left, the examination failed."""
+"""Exit statuses: nothing is wrong, a difference or an error is left, the examination failed."""
 ANSWER_S = 120.0
 
 
@@ -36,12 +38,13 @@ def main(arguments: Sequence[str]) -> int:
     given = _parser().parse_args(arguments)
     try:
         config = options.load(given)
-        outcomes = examine(config, repair=given.repair)
+        outcomes, conditions = _findings(config, given)
     except (ConfigError, PortError, OSError, http.client.HTTPException, msgspec.DecodeError) as error:
         print(printable(str(error)), file=sys.stderr)
         return UNKNOWN
-    print(report(outcomes, given))
-    return ILL if any(outcome.error != "" for outcome in outcomes) else WELL
+    print(report(outcomes, conditions, given))
+    has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
+    return ILL if has_errors or any(outcome.error != "" for outcome in outcomes) else WELL
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -49,8 +52,8 @@ def _parser() -> argparse.ArgumentParser:
     command = argparse.ArgumentParser(
         prog=f"ishmaeld {COMMAND}",
         usage=f"ishmaeld {COMMAND} [--repair] [--json] [OPTION OF THE ENGINE]...",
-        description="List every difference between the log and the host: kernel, firewall and disk.",
-        epilog="Name the engine with the options that it was started with.",
+        description="List what is wrong with the engine, and every difference between its log and the host.",
+        epilog="Name a running engine with DOCKER_HOST or -H, and a stopped one with its own options.",
         allow_abbrev=False,
     )
     command.add_argument("--repair", action="store_true", help="make the host as the log says")
@@ -59,23 +62,50 @@ def _parser() -> argparse.ArgumentParser:
     return command
 
 
-def examine(config: DaemonConfig, *, repair: bool) -> tuple[Outcome, ...]:
-    """Examine the engine with this configuration, whether it runs or not."""
-    if not config.userns_remap and _runs(config.data_root):
-        return _ask(config, repair=repair)
+class _Condition(msgspec.Struct, frozen=True, rename="pascal"):
+    """An entry of `Conditions` in the answer of `/health`."""
+
+    kind: str
+    subject: str
+    severity: Severity
+    cause: str
+    since: str
+    remedy: str
+
+
+class _Health(msgspec.Struct, frozen=True, rename="pascal"):
+    conditions: tuple[_Condition, ...]
+
+
+Findings = tuple[tuple[Outcome, ...], tuple[_Condition, ...]]
+
+
+def _findings(config: DaemonConfig, given: argparse.Namespace) -> Findings:
+    """Examine the engine with this configuration, whether it runs or not. Only a running one has conditions."""
+    is_named_by_socket = ("host" in given or os.environ.get("DOCKER_HOST")) and "data-root" not in given
+    if is_named_by_socket or (not config.userns_remap and _runs(config.data_root)):
+        return _ask(unix_socket(config, given), repair=given.repair)
     reexec_if_rootless(config)
     import trio  # Imported late: asking a running engine needs neither trio nor the engine.
 
     from engine import bootstrap
 
     if config.userns_remap and _runs(bootstrap.remapped(config)[0].data_root):
-        return _ask(config, repair=repair)
-    return trio.run(bootstrap.examine, config, repair)
+        return _ask(unix_socket(config, given), repair=given.repair)
+    return trio.run(bootstrap.examine, config, given.repair), ()
 
 
-def report(outcomes: Sequence[Outcome], given: argparse.Namespace) -> str:
+def report(outcomes: Sequence[Outcome], conditions: Sequence[_Condition], given: argparse.Namespace) -> str:
     if given.json:
-        return printable_json(msgspec.json.encode(outcomes).decode())
+        entries = [*outcomes, *({"condition": condition} for condition in conditions)]
+        return printable_json(msgspec.json.encode(entries).decode())
+    lines = [f"{each.severity.value}: {each.cause} (since {each.since}). {each.remedy}" for each in conditions]
+    if not lines or outcomes:
+        lines += _differences(outcomes, given).splitlines()
+    return "\n".join(map(printable, lines))
+
+
+def _differences(outcomes: Sequence[Outcome], given: argparse.Namespace) -> str:
     if not outcomes:
         return "log and kernel agree"
     left = sum(outcome.error != "" for outcome in outcomes)
@@ -101,8 +131,18 @@ def _runs(data_root: str) -> bool:
     return False
 
 
-def unix_socket(config: DaemonConfig) -> str:
-    """Return the path at which an engine with this configuration listens. Raises ConfigError."""
+def unix_socket(config: DaemonConfig, given: argparse.Namespace) -> str:
+    """Return the path at which the engine listens: that of -H, else of DOCKER_HOST, else of its configuration.
+
+    Raises:
+        ConfigError: It is no unix socket.
+    """
+    if "host" not in given and (host := os.environ.get("DOCKER_HOST")):
+        if not host.startswith("unix://"):
+            raise ConfigError(
+                f"DOCKER_HOST is {host}: run this on the engine's host, and name its socket by -H unix://..."
+            )
+        return host.removeprefix("unix://")
     if config.hosts == (DEFAULT_HOST,) and os.path.exists(BESIDE_DOCKER):
         return BESIDE_DOCKER
     place = next((host.removeprefix("unix://") for host in config.hosts if host.startswith("unix://")), "")
@@ -111,21 +151,28 @@ def unix_socket(config: DaemonConfig) -> str:
     return place
 
 
-def _ask(config: DaemonConfig, *, repair: bool) -> tuple[Outcome, ...]:
-    place = unix_socket(config)
+def _ask(place: str, *, repair: bool) -> Findings:
+    drift = _request(place, "POST", "/drift/repair") if repair else _request(place, "GET", "/drift")
+    health = msgspec.json.decode(_request(place, "GET", "/health", accepted=(200, 503)), type=_Health)
+    # Those of the network are among the differences.
+    conditions = tuple(condition for condition in health.conditions if condition.kind != "network")
+    return msgspec.json.decode(drift, type=tuple[Outcome, ...]), conditions
+
+
+def _request(place: str, method: str, path: str, accepted: tuple[int, ...] = (200,)) -> bytes:
     connection = http.client.HTTPConnection("localhost", timeout=ANSWER_S)
     connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         connection.sock.settimeout(ANSWER_S)
         _connect(connection.sock, place)
-        connection.request(*(("POST", "/drift/repair") if repair else ("GET", "/drift")))
+        connection.request(method, path)
         answer = connection.getresponse()
         body = answer.read()
     finally:
         connection.close()
-    if answer.status != 200:
+    if answer.status not in accepted:
         raise PortError(COMMAND, body.decode(errors="replace").strip())
-    return msgspec.json.decode(body, type=tuple[Outcome, ...])
+    return body
 
 
 def _connect(sock: socket.socket, place: str) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -32,7 +32,7 @@ from engine.api.http.versions import ENGINE_VERSION
 from engine.api.operations.create_container import NewContainer, erased_on_failure
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
-from engine.bulkhead import run_forever
+from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import Clock
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
@@ -62,6 +62,8 @@ from engine.projections.networks import Networks
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 from engine.reactors.base import ReactorContext
+from engine.reactors.conditions import checks
+from engine.reactors.conditions.monitor import ConditionMonitor
 from engine.reactors.containers.network_joins import spec_of
 from engine.reactors.containers.reactor import SURVIVORS_S
 from engine.reactors.containers.shutdown import stop_containers
@@ -81,6 +83,7 @@ class Engine:
     metrics_app: Callable[[], EngineApp]
     """Counting begins with the first call."""
     reactor_context: ReactorContext
+    conditions: ConditionMonitor
     config: DaemonConfig
     """The current configuration; `reload` replaces it."""
     damage = ""
@@ -193,6 +196,17 @@ class Engine:
         )
         self._first_position = log.position
         self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container)
+        self.conditions = self._monitor_conditions(self.reactor_context)
+
+    def _monitor_conditions(self, context: ReactorContext) -> ConditionMonitor:
+        in_memory = (
+            partial(checks.damage, context, lambda: self.damage),
+            partial(checks.network, self._reactors.drift.unrepaired),
+            partial(checks.unkillable, context),
+            partial(checks.dropped_output, context),
+        )
+        probes = [partial(probe, context) for probe in (checks.disk, checks.forwarding, checks.shares, checks.plugins)]
+        return ConditionMonitor(context, in_memory, probes)
 
     async def examine(self) -> tuple[Outcome, ...]:
         """Compare the log of a stopped engine with the machine. Changes nothing."""
@@ -226,6 +240,16 @@ class Engine:
             run_forever(nursery, "events feed", views.events.keep)
             await self._drivers.begin(nursery)
             yield nursery
+
+    async def watch_conditions(self, validities: Callable[[], Mapping[str, tuple[int, int]]]) -> None:
+        """Probe the host and record its conditions, until cancelled. A read-only engine has only its damage.
+
+        Args:
+            validities: See `checks.certificates`.
+        """
+        if not self.damage:
+            self.conditions.add_check(partial(checks.certificates, self.reactor_context, validities))
+            await Bulkhead("conditions").keep_up(self.conditions.run)
 
     async def watch_disk(self) -> None:
         """Record when the disk runs full, until cancelled. A read-only engine records nothing."""
@@ -353,8 +377,7 @@ class Engine:
             plugins=None if self.damage else reactors.plugins,
             drift=reactors.drift,
             mounts=reactors.mounts,
-            commit_failure=lambda: reactor_context.application.commits.failure,
-            damage=lambda: tuple(filter(None, (self.damage, reactor_context.vault.damage))),
+            conditions=self.conditions.current,
         )
 
 

@@ -33,7 +33,7 @@ def run(name: str, given: argparse.Namespace, config: DaemonConfig) -> None:
     """Raises ConfigError."""
     if name == "import-docker":
         import_docker(
-            Path(given.root), unix_socket(config), Path(given.containerd_root) if given.containerd_root else None
+            Path(given.root), unix_socket(config, given), Path(given.containerd_root) if given.containerd_root else None
         )
     elif name == "restore":
         config, id_map = bootstrap.remapped(config)

@@ -123,7 +123,12 @@ class Metrics(Collector):
         }  # fmt: skip
         info = GaugeMetricFamily("engine_daemon_engine_info", "The engine and its host", labels=list(facts))
         info.add_metric(list(facts.values()), 1)
-        yield from (states, info)
+        conditions = GaugeMetricFamily(
+            "ishmael_condition", "1 for each condition that holds", labels=["kind", "subject", "severity"]
+        )
+        for condition in api.conditions():
+            conditions.add_metric([condition.kind, condition.subject, condition.severity.value], 1)
+        yield from (states, info, conditions)
         unhealthy = sum(each.alive and each.health.status is HealthStatus.UNHEALTHY for each in views.containers)
         for name, about, value in (
             ("engine_daemon_engine_cpus_cpus", "Processors of the host", host.cpus),

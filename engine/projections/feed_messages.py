@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import daemon, drift, image, membership, network, plugin, prune, transfer, volume
+from engine.aggregates import conditions, daemon, drift, image, membership, network, plugin, prune, transfer, volume
 from engine.aggregates import exec as exec_
 from engine.aggregates.container import events as container
 from engine.aggregates.decider import Event, Recorded, Rejected
@@ -25,7 +25,20 @@ MESSAGES_PER_EVENT_MAX = 1024
 """A cursor is position x MESSAGES_PER_EVENT_MAX + index within the event."""
 
 TOLD_KINDS = frozenset(
-    {"container", "daemon", "drift", "exec", "image", "membership", "network", "plugin", "prune", "transfer", "volume"}
+    {
+        "conditions",
+        "container",
+        "daemon",
+        "drift",
+        "exec",
+        "image",
+        "membership",
+        "network",
+        "plugin",
+        "prune",
+        "transfer",
+        "volume",
+    }
 )
 """Aggregates whose events can become messages."""
 
@@ -296,6 +309,15 @@ class Narrator:
         described = {**attributes, "subject": event.difference.subject, "owner": event.difference.owner, "error": error}
         return [("daemon", "drift", "", described)]
 
+    def _condition(self, _key: str, recorded: Recorded) -> list[Draft]:
+        """A message that Docker does not have: something is wrong, or no longer is."""
+        event = recorded.event
+        assert isinstance(event, conditions.ConditionRaised | conditions.ConditionCleared), "these are all its events"
+        action = "condition_raised" if isinstance(event, conditions.ConditionRaised) else "condition_cleared"
+        condition = event.condition
+        identity = {"kind": condition.kind, "subject": condition.subject, "severity": condition.severity.value}
+        return [("daemon", action, "", {**identity, "cause": condition.cause, "remedy": condition.remedy})]
+
     def _plugin(self, key: str, recorded: Recorded) -> list[Draft]:
         event = recorded.event
         assert isinstance(event, plugin.PluginEvent), "all events of plugins have the name"
@@ -362,6 +384,8 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     ),
     daemon.DaemonReloaded: Narrator._daemon,
     membership.ClusterChanged: Narrator._cluster,
+    conditions.ConditionRaised: Narrator._condition,
+    conditions.ConditionCleared: Narrator._condition,
     drift.DriftMended: Narrator._drift,
     drift.DriftLeft: Narrator._drift,
     **dict.fromkeys(_PLUGIN_ACTIONS, Narrator._plugin),

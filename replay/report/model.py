@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.cluster import ClusterForked, ClusterState
+from engine.aggregates.conditions import ConditionRaised
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
@@ -55,7 +56,7 @@ REFUSALS = "refusal:all"
 """The one row of all refused requests."""
 _FAILURES = (
     c.ContainerStartFailed, c.ContainerOutOfMemory, c.ContainerConnectFailed, c.ContainerFillFailed, SupervisorLost,
-    NetworkCreateFailed, TransferFailed, DriftLeft, ClusterForked,
+    NetworkCreateFailed, TransferFailed, DriftLeft, ConditionRaised, ClusterForked,
 )  # fmt: skip
 _STARTS = ("start-up", "recovery")
 """The correlations of start-ups. They are the same at each start, and not requests."""

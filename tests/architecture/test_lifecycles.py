@@ -20,6 +20,7 @@ LEDGERS = {
     "cursor",
     "grants",
     "daemon",
+    "conditions",
     "drift",
     "name",
     "ports",

@@ -179,7 +179,8 @@ def test_flushes_docker_and_hand_written_chains(site: Site) -> None:
     assert "inet mine through" in warning
     assert not site.paths()["outgoing"]
     doctor = site.host.maintain("doctor")
-    assert (doctor.returncode, warning.removeprefix("WARNING: ") in doctor.stdout) == (1, True)
+    assert (doctor.returncode, warning.partition("run: ")[2] in doctor.stdout) == (1, True)
+    assert site.host.request("GET", "/health")[0] == 503
     site.run(warning.partition("run: ")[2])
     assert site.paths() == WORKING
     site.host.wait_for(lambda: not site.firewall_warnings())

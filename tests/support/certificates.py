@@ -28,11 +28,11 @@ class Authority:
         self.crt = directory / f"{name}.crt"
         self.crt.write_bytes(self._certificate.public_bytes(serialization.Encoding.PEM))
 
-    def issue(self, name: str, address: str = "") -> tuple[Path, Path]:
+    def issue(self, name: str, address: str = "", *, days_left: float = 1) -> tuple[Path, Path]:
         """Return (certificate, key) for a client, or for a server at an address."""
         key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        made = self._signed(subject, key.public_key(), address or None, ca=False)
+        made = self._signed(subject, key.public_key(), address or None, ca=False, days_left=days_left)
         crt, pem = self._directory / f"{name}.cert", self._directory / f"{name}.key"
         crt.write_bytes(made.public_bytes(serialization.Encoding.PEM))
         kinds = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -55,12 +55,14 @@ class Authority:
         signature = self._key.sign(".".join(parts).encode(), padding.PKCS1v15(), hashes.SHA256())
         return ".".join([*parts, _encoded(signature)])
 
-    def _signed(self, subject: x509.Name, key: rsa.RSAPublicKey, address: str | None, *, ca: bool) -> x509.Certificate:
+    def _signed(
+        self, subject: x509.Name, key: rsa.RSAPublicKey, address: str | None, *, ca: bool, days_left: float = 1
+    ) -> x509.Certificate:
         now = datetime.datetime.now(datetime.UTC)
         builder = (
             x509.CertificateBuilder().subject_name(subject).issuer_name(self._name).public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - datetime.timedelta(1)).not_valid_after(now + datetime.timedelta(1))
+            .not_valid_before(now - datetime.timedelta(1)).not_valid_after(now + datetime.timedelta(days_left))
             .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
         )  # fmt: skip
         if address is not None:

@@ -18,13 +18,15 @@ class Deviation(enum.Enum):
 
 class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """kind: `bridge`, `veth`, `published port`, ... subject: its name on the machine; kind and subject together
-    identify it. owner: the id of its owner in the log, "" for a stray. words: details."""
+    identify it. owner: the id of its owner in the log, "" for a stray. words: details. remedy: what the user
+    must do if the engine cannot repair it."""
 
     kind: str
     deviation: Deviation
     subject: str
     owner: str = ""
     words: str = ""
+    remedy: str = ""
 
     @property
     def key(self) -> str:
@@ -34,7 +36,8 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def sentence(self) -> str:
         owner = f" (of {self.owner[:12]})" if self.owner else ""
         more = f": {self.words}" if self.words else ""
-        return f"{self.kind} {self.subject}{owner} is {self.deviation.value}{more}"
+        remedy = f". {self.remedy}" if self.remedy else ""
+        return f"{self.kind} {self.subject}{owner} is {self.deviation.value}{more}{remedy}"
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,9 +11,11 @@ import logging
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable
+from pathlib import Path
 from typing import Any
 
 import trio
+from cryptography import x509
 
 from engine.api.http.connection import LINGER_S, READ_BYTES
 from engine.api.http.peer import Peer
@@ -51,6 +53,18 @@ def server_context(config: DaemonConfig) -> ssl.SSLContext:
     return context
 
 
+def _validities(config: DaemonConfig) -> dict[str, tuple[int, int]]:
+    """A chain is valid until its first certificate expires, and a list of authorities until its last one does."""
+    validities = {}
+    for path, choose in ((config.tlscert, min), (config.tlscacert if config.tlsverify else "", max)):
+        with contextlib.suppress(OSError, ValueError):  # OpenSSL accepts more formats.
+            certificates = x509.load_pem_x509_certificates(Path(path).read_bytes())
+            deciding = choose(certificates, key=lambda certificate: certificate.not_valid_after_utc)
+            start, end = deciding.not_valid_before_utc, deciding.not_valid_after_utc
+            validities[path] = int(start.timestamp()) * 10**9, int(end.timestamp()) * 10**9
+    return validities
+
+
 class TlsTerminator:
     """Ends the TLS of all tcp listeners. `load` comes before the first connection."""
 
@@ -59,10 +73,13 @@ class TlsTerminator:
         self._context: ssl.SSLContext
         self._handshakes: dict[trio.CancelScope, Hashable] = {}
         self._quiet_until = 0.0
+        self.validities: dict[str, tuple[int, int]] = {}
+        """The start and the end (ns) of the certificates in use, by the path of their file."""
 
     def load(self) -> None:
         """Read the files for new connections. Raises ConfigError; the former certificates then stay in use."""
         self._context = server_context(self._config)
+        self.validities = _validities(self._config)
 
     async def serve(
         self, stream: trio.SocketStream, handle: Callable[[trio.SocketStream, Peer], Awaitable[None]]

@@ -12,6 +12,7 @@ from quart import Blueprint, Response
 from werkzeug.exceptions import NotFound
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.condition import Severity
 from engine.api.context import ApiContext
 from engine.api.http.app import not_implemented
 from engine.api.http.request import current_request
@@ -49,11 +50,23 @@ def blueprint(context: ApiContext) -> Blueprint:
 
 
 def health(context: ApiContext) -> Response:
-    """Return 200, or 503 while the engine cannot record changes or has lost data."""
-    problems = list(context.damage())
-    if failure := context.commit_failure():
-        problems.append(f"the last commit failed: {failure}")
-    return json_response({"Healthy": not problems, "Problems": problems}, 503 if problems else 200)
+    """Return the conditions (docs/health.md), with the status 503 if one of them is an error."""
+    conditions = context.conditions()
+    problems = [condition.cause for condition in conditions if condition.severity is Severity.ERROR]
+    listed = [
+        {
+            "Kind": condition.kind,
+            "Subject": condition.subject,
+            "Severity": condition.severity.value,
+            "Cause": condition.cause,
+            "Since": condition.since_text,
+            "Remedy": condition.remedy,
+        }
+        for condition in conditions
+    ]
+    return json_response(
+        {"Healthy": not problems, "Problems": problems, "Conditions": listed}, 503 if problems else 200
+    )
 
 
 async def _profile(kind: str, profiling: trio.Lock) -> Response:

@@ -66,7 +66,7 @@ def blueprint(context: ApiContext) -> Blueprint:
             network_drivers=tuple(sorted({*context.ports.networks.drivers, *context.ports.plugins.active(NETWORK)})),
             init_path=context.init_path,
             selinux=context.facts.selinux is not None,
-            damage=(*context.damage(), *(context.drift.warnings if context.drift else ()), *invalid),
+            problems=(*(condition.sentence for condition in context.conditions()), *invalid),
             devices=tuple(cdi.by_name(specifications)),
             swarm=swarm,
         )

@@ -37,8 +37,8 @@ _LIMIT_KEYS = {
 
 class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The data for `/info`. containers: running, paused, stopped. tasks: of the event loop. listeners: clients that
-    follow `/events`. file_system: of the data root, in Docker's words. init_path: the binary for `--init`. damage:
-    sentences about lost data. swarm: `Info.Swarm`."""
+    follow `/events`. file_system: of the data root, in Docker's words. init_path: the binary for `--init`. problems:
+    sentences about what is wrong. swarm: `Info.Swarm`."""
 
     host: HostFacts
     config: DaemonConfig
@@ -56,7 +56,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     runtime_features: Mapping[str, str] = {}
     selinux: bool = False
     devices: tuple[str, ...] = ()
-    damage: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
     swarm: Mapping[str, Any]
 
 
@@ -235,8 +235,8 @@ V1_IS_OLD = (
 
 
 def warnings(facts: InfoFacts) -> list[str]:
-    """Return the warnings that the CLI prints below `docker info`, in moby's words. Damage of the engine's own files
-    comes first."""
+    """Return the warnings that the CLI prints below `docker info`, in moby's words. The engine's conditions
+    come first."""
     unified = facts.host.cgroup_version == "2"
     missing = [("memory", "No memory limit support"), ("swap", "No swap limit support")]
     if not unified:
@@ -258,7 +258,7 @@ def warnings(facts: InfoFacts) -> list[str]:
         ("blkio-write-iops", "wiops", "write_iops_device"),
     ):
         missing.append((limit, f"No io.max ({word}) support" if unified else f"No blkio throttle.{file} support"))
-    found = [f"WARNING: {words}" for words in facts.damage]
+    found = [f"WARNING: {words}" for words in facts.problems]
     if facts.config.cgroup_driver == "none":
         found.append("WARNING: Running in rootless-mode without cgroups. They need cgroup v2 and systemd's user bus.")
     else:

@@ -95,10 +95,13 @@ class LinuxHost:
             mems=self._mems(),
             systemd=self._groups is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
             security=self.security,
-            ip_forwarding=self._rootless or self._read("proc/sys/net/ipv4/ip_forward") == "1",
+            ip_forwarding=self.is_forwarding(),
             open_files=len(os.listdir("/proc/self/fd")),
             boot_id=self._read("proc/sys/kernel/random/boot_id"),
         )
+
+    def is_forwarding(self) -> bool:
+        return self._rootless or self._read("proc/sys/net/ipv4/ip_forward") == "1"
 
     def file_system(self, path: str) -> str:
         real, found = os.path.realpath(path), ("", "<unknown>")

@@ -9,9 +9,11 @@ A path is followed one mount at a time, because a symbolic link on a healthy fil
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
+from functools import partial
 from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
@@ -25,6 +27,7 @@ TIMEOUT_S = 30.0
 """Long enough for a disk to spin up, or for an automount."""
 _LINKS_MAX = 40
 _PATH_MAX = 4096
+_REMOTE_TYPES = (b"9p", b"afs", b"ceph", b"cifs", b"fuse ", b"fuse.", b"lustre", b"nfs ", b"nfs4", b"smb3", b"virtiofs")
 _THREADS = trio.lowlevel.RunVar[WeakValueDictionary[Hashable, trio.CapacityLimiter]]("threads for paths")
 
 
@@ -53,6 +56,30 @@ async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
     with trio.move_on_after(timeout_s):
         return await _in_thread(_Subject(subject), work)
     raise _no_answer(subject)
+
+
+async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[str]:
+    """Return the mount points that do not answer within the timeout.
+
+    Only some are asked: those whose thread is busy, and remote ones that contain one of `paths` or lie below one.
+    """
+    threads = _THREADS.get(WeakValueDictionary())
+    suspects = {key for key, limiter in threads.items() if isinstance(key, str) and limiter.borrowed_tokens}
+    for mount in _remote_mounts() if paths else ():
+        if any(_is_within(path, mount) or _is_within(mount, path) for path in paths):
+            suspects.add(mount)
+    silent = set(suspects)
+
+    async def ask(mount: str) -> None:
+        with contextlib.suppress(OSError):  # An error is an answer.
+            await _in_thread(mount, partial(os.statvfs, mount))
+        silent.remove(mount)
+
+    with trio.move_on_after(timeout_s):
+        async with trio.open_nursery() as nursery:
+            for mount in suspects:
+                nursery.start_soon(ask, mount)
+    return sorted(silent)
 
 
 def mount_points() -> list[str]:
@@ -115,6 +142,16 @@ async def _in_thread(key: Hashable, work: Callable[[], T]) -> T:
     _THREADS.set(threads := _THREADS.get(WeakValueDictionary()))
     limiter = threads.setdefault(key, trio.CapacityLimiter(1))
     return await trio.to_thread.run_sync(work, limiter=limiter, abandon_on_cancel=True)
+
+
+def _remote_mounts() -> list[str]:
+    with open("/proc/self/mountinfo", "rb") as table:
+        remote = (line for line in table if line.partition(b" - ")[2].startswith(_REMOTE_TYPES))
+        return [_unescaped(line.split(b" ", 5)[4]) for line in remote]
+
+
+def _is_within(path: str, directory: str) -> bool:
+    return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 
 def _unescaped(field: bytes) -> str:

@@ -57,6 +57,18 @@ class HostPlugins:
             async for part in parts:
                 yield part
 
+    async def probe(self, name: str, timeout_s: float) -> str:
+        with trio.move_on_after(timeout_s):
+            try:
+                plugin = await self._activated(name, patient=False)
+                await client.post(plugin, self._tls.get(name), "Plugin.Activate", None, 0)
+            except PortError as error:
+                if error.retriable and name in self._known and not self._known[name].managed:
+                    del self._known[name]  # it may come back at another address
+                return error.message
+            return ""
+        return f"no response within {timeout_s:.0f} seconds"
+
     def active(self, kind: str) -> tuple[str, ...]:
         return tuple(sorted({plugin.name for plugin in self._known.values() if kind in plugin.kinds}))
 

@@ -38,6 +38,7 @@ class Disk(msgspec.Struct, frozen=True, kw_only=True):
 
     total: int
     free: int
+    is_out_of_inodes: bool = False
 
 
 class CacheMount(msgspec.Struct, frozen=True, kw_only=True):

@@ -45,6 +45,10 @@ class Host(Protocol):
         """Return the current facts. Fast enough for the event loop."""
         ...
 
+    def is_forwarding(self) -> bool:
+        """Return `ip_forwarding` of the facts, without the cost of reading them all."""
+        ...
+
     def file_system(self, path: str) -> str:
         """Return the file system of a path in Docker's words: `extfs`, `xfs`, `overlayfs`; `<unknown>` if it cannot be
         determined. Fast enough for the event loop."""

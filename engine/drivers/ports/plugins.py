@@ -85,6 +85,10 @@ class Plugins(Protocol):
         """Call a method whose response is no JSON, and may have no end. Close the generator."""
         ...
 
+    async def probe(self, name: str, timeout_s: float) -> str:
+        """Repeat a plugin's handshake. Return why it failed, or "" if the plugin has answered in time."""
+        ...
+
     def active(self, kind: str) -> tuple[str, ...]:
         """Return the names of the plugins of a kind that were found or registered."""
         ...

@@ -151,6 +151,10 @@ Prerequisite = Callable[[], Awaitable[None]]
 class Runtime(Protocol):
     """Starts and ends processes."""
 
+    def dropped_output(self, within_s: float) -> list[ContainerID]:
+        """Return the containers whose log driver has dropped output in the last seconds."""
+        ...
+
     async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
         """Start the container's first process and return its pid, once exec has succeeded. Raises PortError with
         exit_code 126, 127 or 128 if it has not; everything is undone then.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.ids import VolumeName
@@ -66,6 +66,11 @@ class HostPaths(Protocol):
     async def ensure(self, path: str, *, create: bool) -> None:
         """Check that a bind's source exists. create: create a missing directory, as `-v` does. Raises
         PortError(INVALID) `bind source path does not exist: ...`."""
+        ...
+
+    async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
+        """Return the mount points of file systems that do not answer within the timeout: those that a request waits
+        for, and network or FUSE file systems at or below these paths."""
         ...
 
     async def check_propagation(self, path: str, propagation: str) -> None:

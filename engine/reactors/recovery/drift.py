@@ -73,13 +73,12 @@ class Drift:
         self._steps = steps
         self._mending = trio.Lock()
         self._watching = trio.CancelScope()
-        self._unrepaired: set[Difference] = set()
-        """The differences of the watching inspector whose last repair has failed."""
+        self._unrepaired: dict[Difference, str] = {}
+        """The differences of the watching inspector whose last repair has failed, with its error."""
 
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        """What is known to be wrong with the host's network, and could not be repaired."""
-        return tuple(sorted(difference.sentence for difference in self._unrepaired))
+    def unrepaired(self) -> list[Outcome]:
+        """Return what is known to be wrong with the host's network, and could not be repaired."""
+        return [Outcome(difference=difference, error=error) for difference, error in self._unrepaired.items()]
 
     async def watch(self) -> None:
         """Repair what another program changes, until `stop_watching`."""
@@ -105,10 +104,14 @@ class Drift:
         """Return whether anything was repaired. A failure is recorded once, however often it is tried again."""
         async with self._mending:
             found, ledger = await self._lasting((inspector,))
-            self._unrepaired &= {item.difference for item in found}
+            self._forget_all_but(found)
             await self._tell([item.difference for item in found], partial=True)
             outcomes = [await self._mend_one(item, ledger) for item in found]
             return any(outcome.error == "" for outcome in outcomes)
+
+    def _forget_all_but(self, found: Sequence[Found]) -> None:
+        for difference in self._unrepaired.keys() - {item.difference for item in found}:
+            del self._unrepaired[difference]
 
     async def look(self) -> tuple[Outcome, ...]:
         """Return all lasting differences of a running engine. Changes nothing, and records no event."""
@@ -161,13 +164,13 @@ class Drift:
                 left = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=words)
                 await self._context.report(NAME, "drift", left)
             if found.inspector is self._context.ports.watching_inspector:
-                self._unrepaired.add(difference)
+                self._unrepaired[difference] = words
             return Outcome(difference=difference, error=words)
         return await self._mended(difference)
 
     async def _mended(self, difference: Difference) -> Outcome:
         logger.warning("%s; repaired", difference.sentence)
-        self._unrepaired.discard(difference)
+        self._unrepaired.pop(difference, None)
         mended = ReportMended(at=self._context.clock.now_ns(), difference=difference)
         await self._context.report(NAME, "drift", mended)
         return Outcome(difference=difference, error="")

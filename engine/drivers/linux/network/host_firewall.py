@@ -135,8 +135,9 @@ class HostFirewall:
 
 def _closed(chain: str) -> Difference:
     rules = "; ".join(f"insert rule {chain} {side}group {BRIDGE_GROUP} accept" for side in ("iif", "oif"))
-    words = f"it drops the packets of containers; to leave them to the engine's rules, run: nft '{rules}'"
-    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=words)
+    words = "it drops the packets of containers"
+    remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=words, remedy=remedy)
 
 
 def _list(*subject: str) -> list[Mapping[str, Any]]:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.security import APPARMOR_DEFAULT
 from engine.bulkhead import Bulkhead
 from engine.drivers.linux.apparmor import AppArmor
@@ -93,6 +94,7 @@ class LinuxRuntime:
         self._changed = trio.Event()
         self._ooms: dict[tuple[str, int], OutOfMemory] = {}
         self._attachments: dict[int, trio.Event] = {}
+        self._dropped_at: dict[ContainerID, float] = {}
         self._ends: dict[int, StreamEnd] = {}
         self._filters: dict[bytes, Filter] = {}
         self._leaving = False
@@ -192,6 +194,8 @@ class LinuxRuntime:
             self._add_exit(Exit(**value))
         elif kind == "oom":
             self._add_oom(OutOfMemory(**value))
+        elif kind == "output_dropped":
+            self._dropped_at[value] = trio.current_time()
         elif kind == "stream_end":
             ident, reason, run = value
             self._ends[ident] = StreamEnd(reason=reason, run=run)
@@ -348,6 +352,11 @@ class LinuxRuntime:
             PortError: The container's process has ended.
         """
         await self._ask("confirm", container_id=container_id, pid=pid)
+
+    def dropped_output(self, within_s: float) -> list[ContainerID]:
+        oldest = trio.current_time() - within_s
+        self._dropped_at = {container_id: at for container_id, at in self._dropped_at.items() if at >= oldest}
+        return list(self._dropped_at)
 
     def pid_of(self, container_id: str) -> int:
         """Return the pid of a container's first process; 0 if it does not run."""

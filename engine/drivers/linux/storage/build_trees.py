@@ -139,7 +139,11 @@ class LinuxBuildTrees:
     async def disk(self) -> Disk:
         with as_port_error("statfs"):
             found = os.statvfs(self._places.data_root)
-        return Disk(total=found.f_blocks * found.f_frsize, free=found.f_bavail * found.f_frsize)
+        return Disk(
+            total=found.f_blocks * found.f_frsize,
+            free=found.f_bavail * found.f_frsize,
+            is_out_of_inodes=found.f_files > 0 and found.f_ffree == 0,
+        )
 
     async def _make_cache(self, name: str, directory: str, tree: Tree, selector: str) -> None:
         """Two may want the same at once: the first to be ready is taken."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
@@ -21,6 +22,9 @@ class LinuxHostPaths:
 
     async def ensure(self, path: str, *, create: bool) -> None:
         await user_paths.access(path, partial(self._ensure, path, create=create))
+
+    async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
+        return await user_paths.unresponsive_mounts(paths, timeout_s)
 
     def _ensure(self, path: str, *, create: bool) -> None:
         if os.path.exists(path):

@@ -14,7 +14,7 @@ import time
 from collections import deque
 
 from engine.drivers.linux.logs.shipper.destination import RECORD_BYTES_MAX, Destination, DestinationError, LogRecord
-from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
+from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE, DROPPED
 from engine.drivers.linux.runtime.supervisor.logs.shipper_link import HEAD, LAST, PARTIAL, STDERR
 from engine.printable import printable
 
@@ -94,7 +94,7 @@ class Session:
         while batch := self._batch():
             self._send(batch)
         while self._failures >= PATIENCE and self._size > KEPT_BYTES:
-            self._lost += self._acknowledge(1)
+            self._drop(1)
         if self._end_marker and not self._records:
             self._copier.sendall(self._end_marker)
             self._end_marker = b""
@@ -122,7 +122,7 @@ class Session:
                 self._due_at = time.monotonic() + min(WAIT_S_MIN * 2 ** min(self._failures, 16), WAIT_S_MAX)
                 self._failures += 1
                 return
-            self._lost += self._acknowledge(len(batch))
+            self._drop(len(batch))
         else:
             self._acknowledge(len(batch))
             self._report_loss()
@@ -132,6 +132,11 @@ class Session:
         if self._records and not self._end_marker:
             age_s = max(time.time() - self._records[0].time_ns / 1e9, 0.0)
             self._due_at = time.monotonic() + max(self._destination.linger_s - age_s, WAIT_S_MIN)
+
+    def _drop(self, count: int) -> None:
+        self._copier.settimeout(None)
+        self._copier.sendall(DROPPED)
+        self._lost += self._acknowledge(count)
 
     def _acknowledge(self, count: int) -> int:
         """Give up the oldest records, and return the number of their entries."""

@@ -51,8 +51,8 @@ LOG_GRACE_S = 10.0
 class Stream:
     """The stdio of one process."""
 
-    __slots__ = ("clients", "deadline", "ended", "exited", "key", "log", "once", "outputs", "over", "paused", "retired",
-                 "run", "stdin", "stdin_closing", "stdin_waits", "tty")  # fmt: skip
+    __slots__ = ("clients", "deadline", "ended", "exited", "key", "log", "loss_reported_at", "lost", "once", "outputs",
+                 "over", "paused", "retired", "run", "stdin", "stdin_closing", "stdin_waits", "tty")  # fmt: skip
 
     def __init__(self, key: tuple[str, str], run: int, shape: StreamPlan) -> None:
         self.key, self.run = key, run
@@ -66,6 +66,9 @@ class Stream:
         self.over = False
         """Both the output and the process have ended, so clients and input are closed."""
         self.deadline = 0.0
+        self.lost = 0
+        """The log's count of dropped output when that was last reported."""
+        self.loss_reported_at = float("-inf")
 
 
 class Copier:
@@ -258,12 +261,23 @@ class Copier:
         log = stream.log
         if log is not None:
             log.feed(NAMES[number], data, time.time_ns())
+            self._report_loss(stream)
             if log.full:
                 self._pause(stream)
         for client in stream.clients[:]:
             if client.stdout if number == 1 else client.stderr:
                 client.give(number, data)
                 self._after_send(stream, client)
+
+    def _report_loss(self, stream: Stream) -> None:
+        """Tell the engine that the log has dropped output, at most once a second."""
+        if (
+            stream.log is not None
+            and stream.log.lost != stream.lost
+            and time.monotonic() >= stream.loss_reported_at + 1
+        ):
+            stream.lost, stream.loss_reported_at = stream.log.lost, time.monotonic()
+            self._tell("output_dropped", stream.key[0])
 
     def _after_send(self, stream: Stream, client: Client) -> None:
         if client.gone:
@@ -282,6 +296,7 @@ class Copier:
 
     def _resume(self, stream: Stream) -> None:
         """Read the process again, unless too much still waits for a client or the log."""
+        self._report_loss(stream)
         if not stream.paused or (stream.log is not None and stream.log.full):
             return
         if all(client.backlog <= BACKLOG_MAX // 2 for client in stream.clients):
@@ -344,6 +359,7 @@ class Copier:
             self._resume(stream)
 
     def _on_log_done(self, stream: Stream) -> None:
+        self._report_loss(stream)
         stream.log = None
         self._loop.forget(stream)
         self._retire(stream)

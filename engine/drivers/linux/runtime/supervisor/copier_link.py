@@ -233,6 +233,9 @@ class CopierLink:
         for ident in self._parting.pop(key, ()):
             self._say(("part", ident))
 
+    def _heard_output_dropped(self, container: str) -> None:
+        self._engines.push("output_dropped", container)
+
     def _heard_stdin_closed(self, container: str, exec_id: str, run: int) -> None:
         process = self._undrained.get((container, exec_id, run))
         if process is not None:

@@ -22,6 +22,10 @@ class Cached(ByLine):
         self._remote, self._cache = remote, cache
 
     @property
+    def lost(self) -> int:
+        return self._remote.lost + self._cache.lost
+
+    @property
     def full(self) -> bool:
         return self._remote.full or self._cache.full
 

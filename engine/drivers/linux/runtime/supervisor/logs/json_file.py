@@ -148,6 +148,10 @@ class JsonFile:
         self._file = LogFile(fd, spec, loop, entry_end, on_room)
 
     @property
+    def lost(self) -> int:
+        return self._file.lost
+
+    @property
     def full(self) -> bool:
         return self._file.full
 

@@ -35,6 +35,8 @@ PIECE_SIZE = 65536
 LEAVE_S = 10.0
 """The maximum time for sending the rest after the output has ended."""
 ACK_SIZE = 24
+DROPPED = b"\0dropped\0"
+"""The shipper sends this before the ids of entries that it has given up."""
 
 
 class Outlet:
@@ -307,6 +309,7 @@ class Outlet:
                 break
             position = found + len(ident)
             self._finished([self._unacked.popleft()])
+        self.lost += data.count(DROPPED, 0, position)
         self._heard = data[position:][-PIECE_SIZE:]
 
     def _broken(self, error: OSError) -> None:

@@ -23,6 +23,10 @@ class Remote(ByLine):
         self._messages, self._outlet = messages, outlet
 
     @property
+    def lost(self) -> int:
+        return self._outlet.lost
+
+    @property
     def full(self) -> bool:
         return self._outlet.full
 

@@ -5,6 +5,7 @@ methods, which never wait:
 - `feed(stream, data, now_ns)`: output as it was read; `stream` is stdout or stderr
 - `finish(stream, now_ns)`: the stream has ended
 - `full`: whether reading output should pause; `on_room` is called when that may have changed
+- `lost`: a number that grows whenever output is dropped
 - `hurry()`: the process ended some time ago; drop output instead of being full
 - `leave(done)`: no more output comes; call `done` when everything is written
 
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     class Writer(Protocol):
         @property
         def full(self) -> bool: ...
+        @property
+        def lost(self) -> int: ...
         def feed(self, stream: str, data: bytes, now_ns: int) -> None: ...
         def finish(self, stream: str, now_ns: int) -> None: ...
         def hurry(self) -> None: ...

@@ -1,0 +1,83 @@
+"""The history of what was wrong with the engine and its host. One stream, `conditions:host`.
+
+| state of a condition | it is reported | event |
+|---|---|---|
+| unknown | yes | `conditions.raised` |
+| open | yes, with another severity | `conditions.raised` |
+| open | yes, with the same severity | none, even if its cause has other numbers now |
+| open | no | `conditions.cleared` |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.condition import Condition
+
+HOST = "host"
+
+
+class ReportConditions(Command, frozen=True, kw_only=True):
+    """All conditions that hold now."""
+
+    conditions: tuple[Condition, ...]
+
+    @property
+    def key(self) -> str:
+        return HOST
+
+
+class ConditionRaised(Event, frozen=True, kw_only=True):
+    """Something is wrong, or has changed its severity."""
+
+    NAME: ClassVar[str] = "conditions.raised"
+    condition: Condition
+
+
+class ConditionCleared(Event, frozen=True, kw_only=True):
+    """The cause of a condition is gone."""
+
+    NAME: ClassVar[str] = "conditions.cleared"
+    condition: Condition
+
+
+class ConditionsState(msgspec.Struct, frozen=True, kw_only=True):
+    """open: by key."""
+
+    host: str
+    open: Mapping[str, Condition] = {}
+
+
+def evolve(state: ConditionsState, event: ConditionRaised | ConditionCleared) -> ConditionsState:
+    match event:
+        case ConditionRaised(condition=condition):
+            return replace(state, open={**state.open, condition.key: condition})
+        case ConditionCleared(condition=condition):
+            return replace(state, open={key: other for key, other in state.open.items() if key != condition.key})
+        case _:
+            assert_never(event)
+
+
+def decide(state: ConditionsState, command: ReportConditions) -> tuple[Event, ...]:
+    reported = {condition.key: condition for condition in command.conditions}
+    events: list[Event] = [ConditionCleared(condition=old) for key, old in state.open.items() if key not in reported]
+    for key, condition in reported.items():
+        if key not in state.open or state.open[key].severity is not condition.severity:
+            events.append(ConditionRaised(condition=condition))
+    return tuple(events)
+
+
+DECIDER: Decider[ConditionsState] = Decider(
+    name="conditions",
+    initial=lambda key: ConditionsState(host=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda _state: False,
+    commands=(ReportConditions,),
+    events=(ConditionRaised, ConditionCleared),
+)

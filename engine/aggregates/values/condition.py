@@ -1,0 +1,47 @@
+"""Something that is wrong with an engine, its host or its swarm. See docs/health.md."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+
+import msgspec
+
+
+class Severity(enum.Enum):
+    """error: containers or requests fail now. warning: something was lost, or will fail soon."""
+
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class Condition(msgspec.Struct, frozen=True, kw_only=True):
+    """One problem. Kind and subject identify it.
+
+    Attributes:
+        kind: A word from the table in docs/health.md.
+        subject: The path, container, plugin or node that it is about, or "".
+        cause: What is wrong, as a sentence without its full stop.
+        remedy: What to do, as full sentences.
+        since: When it was first noticed, in ns. Checks leave it 0.
+    """
+
+    kind: str
+    subject: str = ""
+    severity: Severity = Severity.ERROR
+    cause: str
+    remedy: str
+    since: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"{self.kind} {self.subject}".rstrip()
+
+    @property
+    def since_text(self) -> str:
+        """`since` in RFC 3339."""
+        return datetime.datetime.fromtimestamp(self.since // 10**9, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+    @property
+    def sentence(self) -> str:
+        return f"{self.cause} (since {self.since_text}). {self.remedy}"

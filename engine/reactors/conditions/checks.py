@@ -1,0 +1,148 @@
+"""The checks and probes of the host. Each returns the conditions of its kind that hold now (docs/health.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.values.condition import Condition, Severity
+from engine.aggregates.values.drift import Outcome
+from engine.aggregates.values.volume_drivers import PLUGIN
+from engine.reactors.base import ReactorContext
+
+ANSWER_TIMEOUT_S = 4.0
+"""How long a share or a plugin may take to answer a probe."""
+DROPPED_RECENTLY_S = 10.0
+EXPIRES_SOON_NS = 14 * 86_400 * 10**9
+_LOW_SHARE, _LOW_BYTES_MAX = 0.02, 1 << 30
+_NAMES_MAX = 5
+
+
+def low_space_bytes(total_bytes: int) -> float:
+    """Return the free space below which a file system of this size is nearly full."""
+    return min(_LOW_SHARE * total_bytes, _LOW_BYTES_MAX)
+
+
+def damage(context: ReactorContext, log_damage: Callable[[], str]) -> Iterator[Condition]:
+    """log_damage: returns why the engine is read-only, or ""."""
+    remedy = "Restore a backup with `ishmaeld restore`."
+    for subject, cause in (("log", log_damage()), ("keys", context.vault.damage)):
+        if cause:
+            yield Condition(kind="damage", subject=subject, cause=cause, remedy=remedy)
+    if failure := context.application.commits.failure:
+        remedy = f"Check the disk of {context.config.data_root}. No change is accepted until it can be written."
+        yield Condition(kind="commit", cause=f"the last commit failed: {failure}", remedy=remedy)
+
+
+def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
+    """unrepaired: returns the differences that the engine could not repair."""
+    for outcome in unrepaired():
+        difference = outcome.difference
+        reason = (outcome.error or "").partition("\n")[0].rstrip(".")
+        remedy = difference.remedy or f"The engine cannot repair it: {reason}. `ishmaeld doctor --repair` tries again."
+        cause = replace(difference, remedy="").sentence
+        yield Condition(kind="network", subject=difference.key, cause=cause, remedy=remedy)
+
+
+def unkillable(context: ReactorContext) -> Iterator[Condition]:
+    remedy = "It ends when the disk or network share that it waits for answers, or is unmounted with `umount -f`."
+    for state in context.views.containers:
+        if state.unkillable:
+            cause = f"container {state.name} cannot be killed: {state.unkillable}"
+            yield Condition(kind="unkillable", subject=state.name, cause=cause, remedy=remedy)
+
+
+def dropped_output(context: ReactorContext) -> Iterator[Condition]:
+    """One condition for all containers, so that they cannot flood the log with it."""
+    container_ids = context.ports.runtime.dropped_output(DROPPED_RECENTLY_S)
+    if container_ids:
+        states = {container_id: context.views.containers.get(container_id) for container_id in container_ids}
+        names = sorted(state.name if state else container_id[:12] for container_id, state in states.items())
+        more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+        yield Condition(
+            kind="output",
+            severity=Severity.WARNING,
+            cause=f"log lines of {', '.join(names[:_NAMES_MAX])}{more} were dropped",
+            remedy=f"Check the log server and the free disk space. Details are in {context.config.exec_root}/*.log.",
+        )
+
+
+def certificates(
+    context: ReactorContext, validities: Callable[[], Mapping[str, tuple[int, int]]]
+) -> Iterator[Condition]:
+    """validities: returns the start and the end (ns) of the certificates in use, by the path of their file."""
+    now = context.clock.now_ns()
+    for path, (starts_at, expires_at) in validities().items():
+        if expires_at - now < min(EXPIRES_SOON_NS, (expires_at - starts_at) // 5):
+            has_expired = expires_at <= now
+            hours_left = (expires_at - now) // (3600 * 10**9)
+            yield Condition(
+                kind="certificate",
+                subject=path,
+                severity=Severity.ERROR if has_expired else Severity.WARNING,
+                cause=f"the certificate {path} " + ("has expired" if has_expired else f"expires in {hours_left} hours"),
+                remedy="Replace the file, and reload the engine with `systemctl reload ishmael` or SIGHUP.",
+            )
+
+
+async def disk(context: ReactorContext) -> list[Condition]:
+    usage, root = await context.ports.build_trees.disk(), context.config.data_root
+    if usage.free < low_space_bytes(usage.total):
+        cause = f"the disk of {root} is nearly full: {usage.free >> 20} MiB are free"
+    elif usage.is_out_of_inodes:
+        cause = f"the disk of {root} has no free inodes"
+    else:
+        return []
+    remedy = "`docker system df` shows what takes the space, and `docker system prune` removes what is unused."
+    return [Condition(kind="disk", subject=root, cause=cause, remedy=remedy)]
+
+
+async def forwarding(context: ReactorContext) -> list[Condition]:
+    if context.ports.host.is_forwarding():
+        return []
+    has_users = any(
+        state.alive and state.host.network_mode not in ("host", "none") for state in context.views.containers
+    )
+    if not (context.config.ip_forward or has_users):
+        return []
+    cause = "IPv4 forwarding is off, so containers cannot reach other hosts"
+    remedy = "Run `sysctl net.ipv4.ip_forward=1`, and check /etc/sysctl.d for the setting that turned it off."
+    return [Condition(kind="forwarding", cause=cause, remedy=remedy)]
+
+
+async def shares(context: ReactorContext) -> list[Condition]:
+    sources = {mount.source for state in context.views.containers if state.alive for mount in state.mounts}
+    remedy = "Bring its server back, or unmount it with `umount -f`. Containers that use it hang until then."
+    return [
+        Condition(kind="share", subject=path, cause=f"the file system at {path} does not answer", remedy=remedy)
+        for path in await context.ports.host_paths.unresponsive(sources, ANSWER_TIMEOUT_S)
+    ]
+
+
+async def plugins(context: ReactorContext) -> list[Condition]:
+    conditions = []
+
+    async def probe(name: str) -> None:
+        if reason := await context.ports.plugins.probe(name, ANSWER_TIMEOUT_S):
+            remedy = "Restart the plugin. Requests that need it fail until then."
+            cause = f"plugin {name} does not answer: {reason}"
+            conditions.append(Condition(kind="plugin", subject=name, cause=cause, remedy=remedy))
+
+    async with trio.open_nursery() as nursery:
+        for name in _plugins_in_use(context):
+            nursery.start_soon(probe, name)
+    return sorted(conditions, key=lambda condition: condition.subject)
+
+
+def _plugins_in_use(context: ReactorContext) -> set[str]:
+    views, built_in = context.views, context.host_profile.rules
+    names = set(context.config.authorization_plugins)
+    names |= {state.local_options.get(PLUGIN, "") for state in views.volumes}
+    names |= {state.host.log_config.type for state in views.containers if state.alive} - set(built_in.log_drivers)
+    for state in views.networks:
+        names.add(state.settings.ipam_plugin)
+        if state.settings.driver_record.is_plugin:
+            names.add(state.settings.driver)
+    return names - {"", "none"}

@@ -1,0 +1,86 @@
+"""Keeps the list of conditions, and records its changes in the log.
+
+The list is in memory, because it must be available when the log cannot be written. To add a condition, write a check
+that returns it while it holds (checks.py), and add a row to docs/health.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONDITIONS
+from engine.aggregates.conditions import HOST, ConditionRaised, ReportConditions, decide
+from engine.aggregates.values.condition import Condition, Severity
+from engine.bulkhead import run_forever
+from engine.errors import PortError
+from engine.reactors.base import ReactorContext
+
+logger = logging.getLogger("ishmael.conditions")
+NAME = "conditions"
+INTERVAL_S = 2.5
+
+Check = Callable[[], Iterable[Condition]]
+"""Reads only memory. It runs whenever somebody asks for the list."""
+Probe = Callable[[], Awaitable[Iterable[Condition]]]
+"""Asks the host. It is repeated every INTERVAL_S, and must return within a few seconds."""
+
+
+class ConditionMonitor:
+    """Combines checks and probes into one list."""
+
+    def __init__(self, context: ReactorContext, checks: Sequence[Check], probes: Sequence[Probe]) -> None:
+        self._context = context
+        self._checks = list(checks)
+        self._probes = probes
+        self._probed: dict[Probe, tuple[Condition, ...]] = {}
+        self._since: dict[str, int] = {}
+
+    def add_check(self, check: Check) -> None:
+        self._checks.append(check)
+
+    def current(self) -> tuple[Condition, ...]:
+        """Return the conditions that hold now, errors first."""
+        results = (*(check() for check in self._checks), *self._probed.values())
+        conditions = {condition.key: condition for result in results for condition in result}
+        for key in conditions.keys() - self._since.keys():
+            self._since[key] = self._context.clock.now_ns()
+        if len(self._probed) == len(self._probes):  # Before that, an earlier engine's condition may still be found.
+            self._since = {key: self._since[key] for key in conditions}
+        dated = (replace(condition, since=self._since[key]) for key, condition in conditions.items())
+        return tuple(sorted(dated, key=lambda condition: condition.severity is not Severity.ERROR))
+
+    async def run(self) -> None:
+        """Repeat the probes and record changes, until cancelled. Conditions that were open before keep their time."""
+        recorded = self._context.application.state(CONDITIONS, HOST).open
+        self._since |= {key: condition.since for key, condition in recorded.items()}
+        async with trio.open_nursery() as nursery:
+            for number, probe in enumerate(self._probes):
+                run_forever(nursery, f"condition probe {number}", partial(self._repeat, probe))
+            while True:
+                await trio.sleep(INTERVAL_S)
+                if len(self._probed) == len(self._probes):
+                    await self._record()
+
+    async def _repeat(self, probe: Probe) -> None:
+        while True:
+            try:
+                self._probed[probe] = tuple(await probe())
+            finally:
+                self._probed.setdefault(probe, ())  # A probe with a bug must not keep the others from being recorded.
+            await trio.sleep(INTERVAL_S)
+
+    async def _record(self) -> None:
+        report = ReportConditions(conditions=self.current())
+        if not decide(self._context.application.state(CONDITIONS, HOST), report):
+            return
+        with contextlib.suppress(PortError):  # The next round tries again.
+            committed = await self._context.report(NAME, NAME, report)
+            for recorded in committed.recorded:
+                if isinstance(recorded.event, ConditionRaised):
+                    logger.warning("%s", recorded.event.condition.sentence)
