@@ -317,7 +317,7 @@ async def test_a_stalled_resolver_holds_nobody_up_and_misses_no_change(site: Sit
     os.kill(pid, signal.SIGSTOP)
     for number in range(2000):  # More than the socket holds.
         port.publish(site.first.network_id, [NameRecord(name=f"n{number}", ipv4_address="172.18.0.7")])
-    assert await port.stop_serving(other.container_id) is False
+    await port.stop_serving(other.container_id)
     os.kill(pid, signal.SIGCONT)
     with trio.fail_after(30):
         while not (await site.ask("n1999")).rr:

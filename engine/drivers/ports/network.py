@@ -232,12 +232,8 @@ class Resolver(Protocol):
         """
         ...
 
-    async def stop_serving(self, container_id: ContainerID) -> bool:
-        """Close the sockets of a sandbox. Idempotent.
-
-        Returns:
-            False if they may keep its namespace alive a little longer, because the resolver is starting or stalled.
-        """
+    async def stop_serving(self, container_id: ContainerID) -> None:
+        """Close the sockets of a sandbox, which may keep its namespace alive a little longer. Idempotent."""
         ...
 
     async def release_unclaimed(self) -> None:

@@ -107,8 +107,8 @@ class ContainerNetwork:
         """Release everything that the joins allocated. sandbox_gone: whether no process keeps the namespace.
         Idempotent; raises PortError."""
         self._balanced.pop(container_id, None)
-        is_released = await self._resolver.stop_serving(container_id)
-        await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone and is_released)
+        await self._resolver.stop_serving(container_id)
+        await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)
 
     async def adopt(self, state: ContainerState, pid: int) -> None:
         """Take over the namespace of a container that an earlier engine started. Raises PortError or OSError."""

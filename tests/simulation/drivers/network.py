@@ -247,11 +247,10 @@ class SimulatedResolver:
 
         await self._faults.perform(self._gate, "serve names", begin)
 
-    async def stop_serving(self, container_id: ContainerID) -> bool:
+    async def stop_serving(self, container_id: ContainerID) -> None:
         await self._faults.perform(
             self._gate, "stop serving names", lambda: self.served.pop(container_id, None), may_fail=False
         )
-        return True
 
     def watch(self, container_id: ContainerID, pid: int) -> None:
         pass

@@ -37,7 +37,6 @@ CHECK_INTERVAL_S = 10.0
 IDLE_S = 60.0
 """A resolver without sandboxes stays this long, so that a series of short containers starts only one."""
 _RESTART_DELAY_S_MIN, _RESTART_DELAY_S_MAX = 0.05, 5.0
-_RELEASE_TIMEOUT_S = 0.05
 _MISSED_PINGS_MAX = 3
 _PORT = 53
 _UPSTREAMS_MAX = 3
@@ -137,15 +136,12 @@ class LinuxResolver:
             logger.warning("container %s will resolve names only while this engine runs: %s", container_id, error)
         self._send_watch(sandbox)
 
-    async def stop_serving(self, container_id: ContainerID) -> bool:
+    async def stop_serving(self, container_id: ContainerID) -> None:
         sandbox = self._sandboxes.pop(container_id, None) or self._unclaimed.pop(container_id, None)
-        if sandbox is None:
-            return True
-        sandbox.close()
-        self._last_used_at = trio.current_time()
-        self._send((protocol.Serve, container_id), protocol.StopServing(container_id=container_id))
-        process = self._process
-        return process is None or (process.version is not None and await process.ping(_RELEASE_TIMEOUT_S))
+        if sandbox is not None:
+            sandbox.close()
+            self._last_used_at = trio.current_time()
+            self._send((protocol.Serve, container_id), protocol.StopServing(container_id=container_id))
 
     async def release_unclaimed(self) -> None:
         for container_id in list(self._unclaimed):
