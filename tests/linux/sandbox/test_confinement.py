@@ -104,6 +104,7 @@ async def test_the_ways_out_of_a_root_are_closed(launcher: Launcher, tree: Path)
             "os.setuid(1)",
             f"os.kill({os.getpid()}, 0)",
             "os.kill(-1, 0)",
+            "checked(libc.fcntl(os.open(tree + '/own', os.O_RDWR), 1024, 1))",  # F_SETLEASE
             f"os.pidfd_open({os.getpid()})",
             f"os.getpriority(os.PRIO_PROCESS, {os.getpid()})",
             f"socket.socket().connect({server.getsockname()})",
@@ -121,6 +122,7 @@ async def test_git_has_the_network_and_little_else(launcher: Launcher, tree: Pat
             "socket.socket(socket.AF_UNIX)",
             "socket.socket(socket.AF_INET, socket.SOCK_RAW, 1)",
             f"os.kill({os.getpid()}, 0)",
+            "socket.socketpair(type=socket.SOCK_DGRAM)",
             "os.chown(tree, 1, 1)",
             "os.chmod('/dev/null', 0o666)",
             "open('/usr/new', 'w')",
@@ -130,6 +132,15 @@ async def test_git_has_the_network_and_little_else(launcher: Launcher, tree: Pat
         ]
         fields = {"tree": Bind(str(tree), writable=True), "host": git._host_trees()}
         assert await attempt(launcher, statements, git.POLICY, **fields) == statements[:1]
+
+
+async def test_a_worker_reaches_no_other_through_its_process_group(launcher: Launcher) -> None:
+    code = "os.write(2, b'{\"ready\": 1}\\n'); os.read(0, 1); result = os.nice(0)"
+    async with launcher.start(Task(f"{INTRUDER}:run_code", READ_TREES), {"code": code}, stdin=PIPE) as victim:
+        await victim.ready()
+        await run_code(launcher, "os.setpriority(os.PRIO_PGRP, 0, 19); os.kill(0, 9)", git.POLICY)
+        await victim.stdin.aclose()
+        assert await victim.outcome() == os.nice(0)
 
 
 async def test_what_is_only_read_cannot_be_changed(launcher: Launcher, tree: Path) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import enum
 import errno
+import fcntl
 import functools
 import os
+import socket
 import termios
 from typing import Any
 
@@ -35,7 +37,7 @@ def _calls(names: str) -> frozenset[str]:
 
 
 BASIC_CALLS = _calls("""
-    brk clock_getres clock_gettime clock_nanosleep close close_range dup dup2 dup3 exit exit_group fcntl fstat futex
+    brk clock_getres clock_gettime clock_nanosleep close close_range dup dup2 dup3 exit exit_group fstat futex
     getegid geteuid getgid getpid getppid getpriority getrandom getrusage gettid gettimeofday getuid lseek mmap mprotect
     mremap munmap nanosleep newfstatat poll ppoll pread64 prlimit64 pselect6 pwrite64 read readv restart_syscall rseq
     rt_sigaction rt_sigprocmask rt_sigreturn sched_getaffinity sched_yield select set_robust_list setpriority
@@ -69,6 +71,7 @@ _CLONE_NAMESPACES = 0x7E020000
 _MADV_HWPOISON = 100
 _TCGETS2 = 0x802C542A
 _IOCTLS = (termios.FIOCLEX, termios.FIONCLEX, termios.FIONBIO, termios.FIONREAD, termios.TCGETS, _TCGETS2)
+_SOCKET_TYPE_MASK = 0xF
 _HEAP_BYTES = 1 << 30
 _HOST_MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
@@ -118,12 +121,17 @@ def _seccomp_program(syscalls: frozenset[str], may_fork: bool, socket_families: 
         allowed |= {"wait4", "waitid"}
     required_flags = 0 if may_fork else _CLONE_THREAD
     rules = [
-        {"names": sorted(allowed), "action": "SCMP_ACT_ALLOW"},
+        {"names": sorted(allowed - {"socketpair"}), "action": "SCMP_ACT_ALLOW"},
+        # Flags and locks, but no lease: it would make the engine wait when it opens the file.
+        _allow_if("fcntl", 1, "LE", fcntl.F_SETLKW),
+        _allow_if("fcntl", 1, "EQ", fcntl.F_DUPFD_CLOEXEC),
         _allow_if("clone", 0, "MASKED_EQ", _CLONE_NAMESPACES | required_flags, required_flags),
         _allow_if("madvise", 2, "LT", _MADV_HWPOISON),
         *(_allow_if("ioctl", 1, "EQ", request) for request in _IOCTLS),
         *(_allow_if("socket", 0, "EQ", family) for family in socket_families),
     ]
+    if "socketpair" in allowed:  # A datagram socket could also send to other addresses.
+        rules.append(_allow_if("socketpair", 1, "MASKED_EQ", _SOCKET_TYPE_MASK, socket.SOCK_STREAM))
     profile = {"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": errno.ENOSYS, "syscalls": rules}
     return compile_filter(profile, os.uname().machine).hex()
 

@@ -175,6 +175,7 @@ def _become_worker(inbox: socket.socket, cgroup: Cgroup | None, empty_network: i
     try:
         kernel.close_all_but({0, 1, 2, inbox.fileno(), empty_network})
         os.dup2(1, 0)  # in place of the engine's socket
+        os.setpgid(0, 0)  # Signals and priorities for a process group reach beyond a PID namespace.
         if cgroup is not None:
             cgroup.join()
         network, fds, _, _ = socket.recv_fds(inbox, 1, DESCRIPTORS_MAX)
