@@ -172,8 +172,9 @@ async def test_landlock_holds_if_a_descriptor_of_the_host_slips_in(launcher: Lau
         ({"memory_bytes": 32 << 20}, "b'x' * (100 << 20)", "exceeded its memory limit of 32 MiB"),
         ({"processes": 4}, "for _ in range(9): os.fork() or time.sleep(99)", "exceeded its limit of 4 processes"),
         ({}, "for _ in range(70): os.write(2, bytes(1 << 20))", "result exceeds the limit of 64 MiB"),
+        ({}, "result = [{}] * 600_000", "result exceeds the limit of 1000000 values"),
     ],
-    ids=["heap", "cgroup", "processes", "report"],
+    ids=["heap", "cgroup", "processes", "report", "values"],
 )
 async def test_a_worker_that_hits_a_limit_fails_with_its_name(
     launcher: Launcher, limits: dict[str, int], code: str, message: str

@@ -35,6 +35,8 @@ PIPE = subprocess.PIPE
 IDLE_S = 600.0
 """How long the fork server stays after the last task."""
 _REPORT_BYTES_MAX = 64 << 20
+_REPORT_VALUES_MAX = 1_000_000
+"""Decoding costs time and memory for each value, however short it is."""
 _CRASH_OUTPUT_BYTES = 2000
 _PIPE_BYTES = 1 << 20
 _KILL_TIMEOUT_S = 10.0
@@ -175,6 +177,9 @@ class Worker:
             self._unread += data
         line = bytes(self._unread[:end])
         del self._unread[: end + 1]
+        if sum(map(line.count, b",[{")) > _REPORT_VALUES_MAX:
+            name = self._task.name
+            raise SandboxError(name, f"{name}: the result exceeds the limit of {_REPORT_VALUES_MAX} values")
         return line
 
     async def _failure(self, error: _Error | None) -> PortError:

@@ -110,7 +110,7 @@ def diff_fields(directory: str) -> dict[str, object]:
 async def changes_of(workers: Workers, fields: Mapping[str, object]) -> tuple[Change, ...]:
     """Return the changes in a container's tree. fields: see tasks/diffing.py."""
     found = await workers.run("changes", fields)
-    return tuple(Change(path=path, kind=kind) for path, kind in found)
+    return tuple(Change(path=change[1:], kind=int(change[0])) for change in found)
 
 
 async def archived_diff(

@@ -30,16 +30,16 @@ if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import DiffFields
 
 
-def changes(fields: DiffFields) -> list[tuple[str, int]]:
-    """Return (path, kind) sorted by path. fields: upper, lowers (topmost first), whole: whether upper is a complete
-    tree instead of an overlay's layer."""
+def changes(fields: DiffFields) -> list[str]:
+    """Return the changes sorted by path, each as the digit of its kind followed by the path. fields: upper, lowers
+    (topmost first), whole: whether upper is a complete tree instead of an overlay's layer."""
     found: list[tuple[bytes, int]] = []
     os.chdir(fields["upper"])  # Paths in the tree may already have the maximum length.
     if fields.get("whole"):
         found += compared({**fields, "upper": "."})
     else:
         _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
-    return [(os.fsdecode(path), kind) for path, kind in sorted(found)]
+    return [f"{kind}{os.fsdecode(path)}" for path, kind in sorted(found)]
 
 
 def diff_archive(fields: DiffFields) -> dict[str, Any]:
