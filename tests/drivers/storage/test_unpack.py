@@ -255,3 +255,9 @@ def test_a_sparse_map_of_more_than_a_mebibyte_is_refused(tmp_path: Path) -> None
     headers = {"GNU.sparse.major": "1", "GNU.sparse.minor": "0", "GNU.sparse.realsize": "0"}
     with pytest.raises(TarError, match="sparse map too long"):
         unpack(archive(("f", {"pax_headers": headers, "data": sparse_map})), tmp_path / "root")
+
+
+def test_endless_padding_after_an_archive_is_refused() -> None:
+    chunks = iter([bytes(1 << 20)] * 300)
+    with pytest.raises(TarError, match="follow the end of the archive"):
+        TarReader(lambda: next(chunks, b"")).drain()

@@ -39,6 +39,7 @@ from engine.drivers.linux.storage.part_durability import names_in, recover_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.rootfs import make_init_layer
 from engine.drivers.linux.storage.secret_directory import open_secret_directory
+from engine.drivers.linux.storage.slots import Slots
 from engine.drivers.linux.storage.trees import LAYER_ROOT_MODE
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, SecretDirectory, Tree
@@ -71,7 +72,7 @@ class LinuxBuildTrees:
         self._limiter = limiter
         self._spreading = spreading
         self._whole = whole
-        self._tasks = trio.CapacityLimiter(max(2, len(os.sched_getaffinity(0))))
+        self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
         self._unlisted: set[str] = set()
         """Parts that will never be a step's."""

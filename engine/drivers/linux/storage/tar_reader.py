@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterator
 BLOCK = 512
 EXTENDED_BYTES_MAX = 1 << 20
 """The size limit of an extended header, long name or sparse map. It is Go's limit too."""
+TRAILING_BYTES_MAX = 256 << 20
+"""Padding is normally a few kilobytes. A few kilobytes of bzip2 can stand for terabytes of it."""
 
 REGULAR, LINK, SYMLINK, CHARACTER, BLOCK_DEVICE, DIRECTORY, FIFO = (ord(c) for c in "0123456")
 _CONTIGUOUS, _OLD_REGULAR = ord("7"), 0
@@ -123,10 +125,17 @@ class TarReader:
         return part
 
     def drain(self) -> None:
-        """Read the source to its end, because data after the archive is part of the layer's digest."""
+        """Read the source to its end, because data after the archive is part of the layer's digest.
+
+        Raises:
+            TarError: There are more than TRAILING_BYTES_MAX.
+        """
         self._buffer, self._position = memoryview(b""), 0
-        while self._source():
-            pass
+        size = 0
+        while chunk := self._source():
+            size += len(chunk)
+            if size > TRAILING_BYTES_MAX:
+                raise TarError(f"more than {TRAILING_BYTES_MAX >> 20} MiB follow the end of the archive")
 
     def _end(self, header: bytes | None) -> None:
         """Two zero blocks end an archive. An end without them is accepted, as in Go's reader."""

@@ -18,6 +18,7 @@ from engine.drivers.linux.sandbox.policy import FILE_CALLS, TREE_CALLS, Capabili
 from engine.drivers.linux.sandbox.protocol import SCRATCH
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.slots import Slots
 
 WRITE_FILES = Policy(syscalls=FILE_CALLS)
 """Can create only regular files, so the engine may open what it has written."""
@@ -97,7 +98,7 @@ class Workers:
 
     def __init__(self, parallel: int = 2, places: Places | None = None) -> None:
         self.launcher = Launcher()
-        self.limiter = trio.CapacityLimiter(parallel)
+        self.limiter = Slots(parallel)
         self.walking = trio.CapacityLimiter(1)
         """Limits measurements of trees, because other tasks need the disk too."""
         self._places = places
