@@ -7,6 +7,7 @@ import hashlib
 import io
 import os
 import subprocess
+import sys
 import tarfile
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
@@ -266,3 +267,27 @@ async def test_a_bind_of_proc_leads_to_no_file_of_the_host(
     root = root_of(rootfs, mounts=(FilesMount(source="/proc", destination=destination, rw=False),))
     with pytest.raises(PortError):
         await tar_of(storage.files.archive(root, f"{destination}/{os.getpid()}/root{secret}"))
+
+
+async def test_a_container_that_has_made_proc_its_root_shows_nothing_of_it(storage: LinuxStorage) -> None:
+    rootfs = await rootfs_of(storage, layer_of({"a": None}))
+    command = [sys.executable, "-c", "import os; os.chroot('/proc/sys'); print(flush=True); os.read(0, 1)"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        with pytest.raises(PortError, match="inside /proc"):
+            await storage.files.stat(root_of(rootfs, pid=process.pid), "/kernel/hostname")
+
+
+async def test_the_whole_root_of_a_running_container_is_archived_without_proc(
+    storage: LinuxStorage, tmp_path: Path
+) -> None:
+    rootfs = await rootfs_of(storage, busybox_layer())
+    with running(rootfs, tmp_path / "place") as pid:
+        subprocess.run(
+            ["nsenter", f"--target={pid}", "--mount", "mount", "-tproc", "proc", tmp_path / "place/proc"], check=True
+        )
+        names = (await tar_of(storage.files.archive(root_of(rootfs, pid=pid), "/."))).getnames()
+        assert "./bin/busybox" in names
+        assert not [name for name in names if name.startswith(("./proc/", "./dev/"))]
+        with pytest.raises(PortError, match="Could not find the file /proc/cpuinfo"):
+            await storage.files.stat(root_of(rootfs, pid=pid), "/proc/cpuinfo")

@@ -103,6 +103,8 @@ def _enter_stopped(fields: RootFields, mounts: Sequence[Mount]) -> None:
 
 
 def _restrict_tree(own_process: int, attributes: int) -> None:
+    if kernel.filesystem_type(os.open("/", _DIRECTORY)) == kernel.PROC_MAGIC:  # The first process has changed its root.
+        raise TaskError("invalid", "the root of the container is inside /proc")
     with open(os.open("mountinfo", os.O_RDONLY, dir_fd=own_process), "rb") as lines:
         paths = [line.split()[4] for line in lines if line.partition(b" - ")[2].split()[0] in _KERNEL_FILE_SYSTEMS]
     for path in sorted(paths):
