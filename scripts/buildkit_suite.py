@@ -1,8 +1,8 @@
-"""Runs BuildKit's own Dockerfile tests against the engine, as root.
+"""Runs BuildKit's own tests against the engine, as root.
 
-    unshare -n .venv/bin/python -m scripts.buildkit_suite PROGRAMS 'TestIntegration/slice=1-3/.*/worker=dockerd$'
+    unshare -n .venv/bin/python -m scripts.buildkit_suite PROGRAM 'TestIntegration/slice=1-3/.*/worker=dockerd$'
 
-PROGRAMS is a folder with `dockerfile.test` (`go test -c ./frontend/dockerfile` in moby/buildkit) and `buildctl`. Each
+PROGRAM is made in moby/buildkit by `go test -c ./frontend/dockerfile` or `./client`, and has `buildctl` beside it. Each
 test starts an engine under the name `dockerd`. The worker `dockerd-containerd` also tests outputs, platforms and
 attestations. With FRONTEND_GATEWAY_ONLY=local:FILE the tests run BuildKit's frontend as an image. All base images are
 made of a static busybox, so tests that need a package manager or a known digest fail, also with dockerd.
@@ -26,7 +26,8 @@ from tests.support.registry import running_registry, tool
 
 IMAGES = (
     "library/busybox:latest library/busybox:stable library/busybox:stable-musl library/alpine:latest "
-    "amd64/debian:bullseye-20230109-slim tonistiigi/hellofs:latest"
+    "amd64/debian:bullseye-20230109-slim tonistiigi/hellofs:latest tonistiigi/test:nolayers "
+    "cpuguy83/buildkit-foreign:latest"
 ).split()
 ADDUSER = b"""#!/bin/sh
 n=$((996 + $(wc -l < /etc/passwd)))
@@ -35,7 +36,7 @@ echo "$2:x:$n:$n::/home/$2:/bin/sh" >> /etc/passwd && echo "$2:x:$n:" >> /etc/gr
 DOCKERD = '#!/bin/sh\ncd {root} && exec {python} -m engine "$@"\n'
 
 
-def main(programs: Path, pattern: str) -> int:
+def main(program: Path, pattern: str) -> int:
     if any(name.startswith(("en", "eth", "wl", "docker")) for _, name in socket.if_nameindex()):
         sys.exit("run it in a network namespace of its own: unshare -n")
     subprocess.run((tool("ip"), "link", "set", "lo", "up"), check=True)
@@ -49,12 +50,12 @@ def main(programs: Path, pattern: str) -> int:
         (work / "dockerd").write_text(DOCKERD.format(root=Path(__file__).parents[1], python=sys.executable))
         (work / "dockerd").chmod(0o755)
         environment = os.environ | {
-            "PATH": f"{work}:{programs}:{os.environ['PATH']}",
+            "PATH": f"{work}:{program.parent}:{os.environ['PATH']}",
             "TMPDIR": folder,
             "TEST_DOCKERD": "1",
             "BUILDKIT_REGISTRY_MIRROR_DIR": str(work / "mirror"),
         }
-        command = (programs / "dockerfile.test", "-test.v", "-test.parallel=1", f"-test.run={pattern}")
+        command = (program, "-test.v", "-test.parallel=1", f"-test.run={pattern}")
         try:
             return subprocess.run(command, env=environment, cwd=work, check=False).returncode
         finally:
