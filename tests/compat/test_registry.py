@@ -60,22 +60,16 @@ def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
         assert "not found" in images.cli("pull", f"{registry.address}/app:nosuch", check=False).stderr
 
 
-def test_a_container_runs_on_as_many_layers_as_docker_takes_and_not_on_one_more(images: Engine, tmp_path: Path) -> None:
-    """IMG-21: an image with 125 layers runs; pull and load refuse more."""
-    more = [layer_of({f"f{number}": f"{number}\n".encode()}) for number in range(130)]
-    most = image_of(busybox_layer(), *more[:124], Cmd=["cat", "/f0", "/f123"])
-    over = image_of(busybox_layer(), *more[:125])
-    with registry_beside(images, tmp_path) as registry:
-        registry.push("deep", "125", most)
-        registry.push("deep", "126", over)
-        registry.push("deep", "130", image_of(*more))
-        assert images.out("run", "--rm", f"{registry.address}/deep:125").endswith("0\n123")
-        for tag in ("126", "130"):
-            refused = images.cli("pull", f"{registry.address}/deep:{tag}", check=False)
-            assert refused.returncode == 1
-            assert "max depth exceeded" in refused.stderr
+def test_an_image_may_have_more_layers_than_dockers_classic_store_takes(images: Engine, tmp_path: Path) -> None:
+    """IMG-21: an image with 135 layers is built and runs. More than an overlay takes are refused."""
+    more = [layer_of({f"f{number}": f"{number}\n".encode()}) for number in range(499)]
+    over = image_of(busybox_layer(), *more)
+    (tmp_path / "base.tar").write_bytes(image_of(busybox_layer(), *more[:133]).docker_archive("base:134"))
+    images.cli("load", "-i", str(tmp_path / "base.tar"))
+    images.request("POST", "/build?t=built:135", layer_of({"Dockerfile": b"FROM base:134\nRUN cp /f132 /copy"}))
+    assert images.out("run", "--rm", "built:135", "cat", "/f0", "/copy").split() == ["0", "132"]
     archive = tmp_path / "deep.tar"
-    archive.write_bytes(over.docker_archive("deep:126"))
+    archive.write_bytes(over.docker_archive("deep:500"))
     assert "max depth exceeded" in images.cli("load", "-i", str(archive), check=False).stderr
     assert images.out("images", "-q", "deep") == ""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import os
 import stat
@@ -462,3 +463,27 @@ async def test_where_no_overlay_can_be_mounted_there_are_copies(tmp_path: Path) 
         await storage.workers.launcher.retire(idle_s=0)
     finally:
         kernel.umount(str(inside))
+
+
+@pytest.mark.parametrize("is_writable", [False, True])
+def test_a_kernel_without_lowerdir_plus_mounts_all_layers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_writable: bool
+) -> None:
+    """Their paths are many times longer than the page that mount(2) reads."""
+
+    def refuse(_context: int, _name: str, _value: str) -> None:
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(kernel, "_fsconfig", refuse)
+    lowers = [tmp_path / f"{number:064}" for number in range(500)]
+    for directory in (*lowers, tmp_path / "upper", tmp_path / "work", tmp_path / "merged"):
+        directory.mkdir()
+    for lower in lowers:
+        (lower / lower.name).touch()
+    upper, working_directory = str(tmp_path / "upper") if is_writable else "", os.getcwd()
+    kernel.mount_overlay(f"{tmp_path}/merged", tuple(map(str, lowers)), upper, f"{tmp_path}/work", volatile=False)
+    try:
+        assert len(os.listdir(tmp_path / "merged")) == 500
+        assert os.getcwd() == working_directory
+    finally:
+        kernel.umount(f"{tmp_path}/merged")

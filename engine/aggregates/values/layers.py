@@ -11,8 +11,9 @@ from collections.abc import Iterable
 
 from engine.aggregates.values.ids import ChainID, DiffID
 
-LAYERS_MAX = 125
-"""The maximum number of layers of an image (moby layer_store.go, maxLayerDepth)."""
+LAYERS_MAX = 499
+"""Of an image. An overlay takes 500 (Linux OVL_MAX_STACK), and one has the mount points."""
+TOO_MANY_LAYERS = f"max depth exceeded: an image can have at most {LAYERS_MAX} layers"
 
 
 def chain_id(parent: ChainID | None, diff_id: DiffID) -> ChainID:

@@ -17,7 +17,7 @@ from engine.aggregates.image import AddImage, BaseImage, ImageLayer, ImageState,
 from engine.aggregates.transfer import ReportTransferDone
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ImageID
-from engine.aggregates.values.layers import LAYERS_MAX
+from engine.aggregates.values.layers import LAYERS_MAX, TOO_MANY_LAYERS
 from engine.aggregates.values.manifest import (
     ImageConfig,
     ImageIndex,
@@ -226,7 +226,7 @@ def check_config(config: ImageConfig, layers: int) -> None:
     if len(config.diff_ids) != layers:
         raise Rejected(Reason.INVALID, "layers from manifest don't match image configuration")
     if layers > LAYERS_MAX:
-        raise Rejected(Reason.INVALID, "max depth exceeded")
+        raise Rejected(Reason.INVALID, TOO_MANY_LAYERS)
 
 
 def add_image(

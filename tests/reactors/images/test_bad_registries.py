@@ -294,9 +294,9 @@ async def test_a_layer_that_grows_behind_its_end_is_read_and_not_kept(tmp_path: 
 
 async def test_more_layers_than_an_overlay_takes_are_refused_before_they_are_fetched(tmp_path: Path) -> None:
     """IMG-21."""
-    image = image_of(*(layer_of({f"f{number}": b""}) for number in range(130)))
+    image = image_of(*(layer_of({f"f{number}": b""}) for number in range(500)))
     async with engine_of(tmp_path, image, as_it_is) as (engine, stub):
-        assert await refusal_of(engine, stub) == "max depth exceeded"
+        assert await refusal_of(engine, stub) == "max depth exceeded: an image can have at most 499 layers"
         assert stub.sent < len(image.manifest) + len(image.config) + 10_000
         await check_store(engine)
 

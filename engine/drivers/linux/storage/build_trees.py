@@ -23,6 +23,7 @@ import trio
 
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
+from engine.aggregates.values.layers import LAYERS_MAX, TOO_MANY_LAYERS
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.build import operations
 from engine.build.keys import Selection
@@ -416,7 +417,7 @@ class LinuxBuildTrees:
             raise
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
-        """Return the directories of a tree, topmost first. Raises PortError for a missing one."""
+        """Return the directories of a tree, topmost first. Raises PortError for a missing one, or too many."""
         if self._whole:
             words = "building images needs the storage driver overlay2: not supported with vfs"
             raise PortError("build", words, fault=Fault.NOT_IMPLEMENTED)
@@ -426,6 +427,8 @@ class LinuxBuildTrees:
                 directories.setdefault(os.stat(path).st_ino, path)
             except OSError as error:
                 raise PortError("build", f"layer {part} is not there any more", fault=Fault.NOT_FOUND) from error
+        if len(directories) > LAYERS_MAX:
+            raise PortError("build", TOO_MANY_LAYERS, fault=Fault.INVALID)
         return tuple(directories.values())
 
     def _paths(self, tree: Tree) -> Iterator[str]:

@@ -11,6 +11,7 @@ import errno
 import fcntl
 import os
 
+from engine.drivers.linux.runtime.supervisor.kernel import mount_overlay_by_descriptors
 from engine.drivers.linux.storage.xattrs import UNPRIVILEGED
 
 CLONE_NEWNS = 0x00020000
@@ -155,8 +156,8 @@ def mark_top_directory(path: str) -> None:
 def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *, volatile: bool) -> None:
     """Mount an overlay. lowers: topmost first. An empty `upper` makes it read-only.
 
-    Uses fsopen with one `lowerdir+` per layer (Linux 6.7), because the option string of mount(2) has space for about
-    thirty layers. Older kernels get the option string.
+    Uses fsopen with one `lowerdir+` per layer (Linux 6.8), because the option string of mount(2) has space for about
+    thirty layers. Older kernels refuse the option, either at once or when the file system is created.
     """
     options = [("lowerdir+", lower) for lower in lowers]
     if upper:
@@ -176,9 +177,10 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
         _check(int(_libc.syscall(_SYS_FSCONFIG, fs, _FSCONFIG_CMD_CREATE, None, None, 0)), target)
         tree = _check(int(_libc.syscall(_SYS_FSMOUNT, fs, 1, 0)), target)
     except OSError as error:
-        if error.errno != errno.EINVAL or error.filename != "lowerdir+":
+        if error.errno != errno.EINVAL:
             raise
-        _mount_overlay_by_string(target, lowers, options[len(lowers) :])
+        others = ",".join(f"{name}={value}" if value else name for name, value in options[len(lowers) :])
+        mount_overlay_by_descriptors([os.fsencode(lower) for lower in lowers], os.fsencode(target), os.fsencode(others))
         return
     finally:
         os.close(fs)
@@ -193,9 +195,3 @@ def _fsconfig(fs: int, name: str, value: str) -> None:
     kind = _FSCONFIG_SET_STRING if value else _FSCONFIG_SET_FLAG
     result = _libc.syscall(_SYS_FSCONFIG, fs, kind, name.encode(), os.fsencode(value) or None, 0)
     _check(int(result), name)
-
-
-def _mount_overlay_by_string(target: str, lowers: tuple[str, ...], others: list[tuple[str, str]]) -> None:
-    options = "lowerdir=" + ":".join(lower.replace("\\", "\\\\").replace(":", "\\:") for lower in lowers)
-    options += "".join(f",{name}={value}" if value else f",{name}" for name, value in others)
-    mount("overlay", target, "overlay", 0, options)

@@ -342,6 +342,29 @@ def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]]) -> int:
         os.close(context)
 
 
+def mount_overlay_by_descriptors(lowers: list[bytes], target: bytes, options: bytes) -> None:
+    """Mount an overlay of many layers on a kernel without `lowerdir+`.
+
+    mount(2) cuts its options off after one page. Each layer is therefore opened, and named by its number in
+    /proc/self/fd, which is the working directory meanwhile.
+
+    Args:
+        lowers: Topmost first.
+        options: All other options. Like `target`, their paths must be absolute.
+    """
+    descriptors = [os.open(".", os.O_PATH | os.O_CLOEXEC)]
+    try:
+        for lower in lowers:
+            descriptors.append(os.open(lower, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
+        names = b":".join(b"%d" % descriptor for descriptor in descriptors[1:])
+        os.chdir("/proc/self/fd")
+        mount(b"overlay", target, b"overlay", 0, b"lowerdir=%b,%b" % (names, options))
+    finally:
+        os.fchdir(descriptors[0])
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+
 def capset(effective: int, permitted: int, inheritable: int) -> None:
     _call("capset", CAPABILITY_HEADER, capability_sets(effective, permitted, inheritable))
 

@@ -56,7 +56,7 @@ def through(fd: int) -> bytes:
 
 def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
     """Mount the overlay on `target`, or a complete tree if there are no lowers. mount(2) accepts only a page of
-    options. More lowers are set one by one with fsconfig (Linux 6.5), or relative to their common directory."""
+    options. More lowers are set one by one with fsconfig (Linux 6.8), or named by descriptors."""
     lowers = [os.fsencode(lower) for lower in layer["lowers"]]
     if not lowers:
         k.mount(os.fsencode(layer["upper"]), target, None, k.MS_BIND)
@@ -68,10 +68,7 @@ def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
     try:
         tree = k.make_filesystem(b"overlay", [(b"lowerdir+", lower) for lower in lowers] + _upper_options(layer))
     except OSError:
-        common = os.path.commonpath(lowers)
-        relative = [os.path.relpath(lower, common) for lower in lowers]
-        os.chdir(common)
-        k.mount(b"overlay", target, b"overlay", 0, overlay_text(relative, layer))
+        k.mount_overlay_by_descriptors(lowers, target, _upper_text(layer))
         return
     attach(tree, target)
     os.close(tree)
@@ -86,8 +83,11 @@ def attach(tree: int, directory: bytes) -> None:
 
 def overlay_text(lowers: list[bytes], layer: RootfsPlan) -> bytes:
     """Return the options of an overlay for mount(2)."""
-    rest = (_option(key, value) for key, value in _upper_options(layer))
-    return b",".join((b"lowerdir=" + b":".join(map(_escaped, lowers)), *rest))
+    return b"lowerdir=%b,%b" % (b":".join(map(_escaped, lowers)), _upper_text(layer))
+
+
+def _upper_text(layer: RootfsPlan) -> bytes:
+    return b",".join(_option(key, value) for key, value in _upper_options(layer))
 
 
 def _option(key: bytes, value: bytes) -> bytes:
