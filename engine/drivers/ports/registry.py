@@ -11,6 +11,7 @@ import msgspec
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.reference import Reference
 from engine.drivers.ports.storage import Descriptor
+from engine.errors import PortError
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,13 +50,27 @@ class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WebContent(msgspec.Struct, frozen=True, kw_only=True):
-    """What a URL has. size: bytes. modified_at_ns: the time of its last change. Both are 0 where the server does not
-    say."""
+    """What a URL has. Optional fields are 0 or "" where the server does not say.
+
+    Attributes:
+        size: In bytes.
+        modified_at_ns: The time of its last change.
+        filename: What the server suggests in `Content-Disposition`. It may be any text.
+        is_unchanged: The answer to a conditional request is 304, and has no content.
+    """
 
     size: int
     chunks: AsyncIterator[bytes]
     modified_at_ns: int = 0
     etag: str = ""
+    filename: str = ""
+    is_unchanged: bool = False
+
+
+class WebStatusError(PortError):
+    """A web server has answered with the status of an error."""
+
+    status = 0
 
 
 class WebRequest(msgspec.Struct, frozen=True):
@@ -131,7 +146,7 @@ class Registry(Protocol):
         self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
     ) -> AbstractAsyncContextManager[WebContent]:
         """What is at a URL, which need be no registry's; read within the block. Raises PortError, before it or while it
-        is read."""
+        is read. With the header `Accept-Encoding: gzip`, content that the server has compressed is decompressed."""
         ...
 
     async def login(self, server: str, credentials: Credentials) -> str:

@@ -5,18 +5,23 @@ Source of the error messages: moby daemon/builder/remotecontext/remote.go GetWit
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
+from email.message import Message
 from email.utils import parsedate_to_datetime
 
 import httpx
+import trio
 
-from engine.drivers.ports.registry import GET, WebContent, WebRequest
+from engine.drivers.ports.registry import GET, WebContent, WebRequest, WebStatusError
 from engine.drivers.registry.errors import unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, Transport, bounded, url_of
 from engine.errors import Fault, PortError
 
 _FAULTS = {400: Fault.INVALID, 401: Fault.UNAUTHORIZED, 403: Fault.FORBIDDEN, 404: Fault.NOT_FOUND}
+_CHUNK_BYTES = 1 << 20
+_GZIP_WBITS = 16 + zlib.MAX_WBITS
 
 
 @asynccontextmanager
@@ -35,11 +40,16 @@ async def download(
         ) as response:
             if response.status_code >= 400:
                 raise await _refusal(response, url)
+            accepts_gzip = response.request.headers.get("accept-encoding") == "gzip"
+            is_compressed = accepts_gzip and response.headers.get("content-encoding", "").lower() == "gzip"
+            chunks = _chunks(response, url)
             yield WebContent(
-                size=int(response.headers.get("content-length", 0)),
-                chunks=_chunks(response, url),
+                size=0 if is_compressed else int(response.headers.get("content-length", 0)),
+                chunks=_decompressed(chunks, url) if is_compressed else chunks,
                 modified_at_ns=_modified_at_ns(response),
                 etag=response.headers.get("etag", ""),
+                filename=_filename(response),
+                is_unchanged=response.status_code == httpx.codes.NOT_MODIFIED,
             )
     except httpx.TransportError as error:
         raise unreachable(error, url, "download") from error
@@ -53,6 +63,35 @@ def _modified_at_ns(response: httpx.Response) -> int:
         return 0
 
 
+def _filename(response: httpx.Response) -> str:
+    headers = Message()
+    headers["Content-Disposition"] = response.headers.get("content-disposition", "")
+    try:
+        return headers.get_filename("")
+    except (ValueError, TypeError):  # a malformed `filename*`
+        return ""
+
+
+async def _decompressed(chunks: AsyncGenerator[bytes, None], url: str) -> AsyncGenerator[bytes, None]:
+    """Decompress gzip in pieces of a limited size. httpx would expand each chunk at once, up to a thousandfold."""
+    member = zlib.decompressobj(_GZIP_WBITS)
+    try:
+        async with aclosing(chunks):
+            async for compressed in chunks:
+                pending = compressed
+                while pending:
+                    if member.eof:
+                        member = zlib.decompressobj(_GZIP_WBITS)
+                    if content := member.decompress(pending, _CHUNK_BYTES):
+                        yield content
+                    pending = member.unused_data if member.eof else member.unconsumed_tail
+                    await trio.lowlevel.checkpoint()
+    except zlib.error as error:
+        raise PortError("download", f'Get "{url}": gzip: {error}', fault=Fault.INVALID) from error
+    if not member.eof:
+        raise PortError("download", f'Get "{url}": gzip: unexpected EOF', fault=Fault.INVALID)
+
+
 async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes, None]:
     try:
         async for part in response.aiter_raw():
@@ -61,9 +100,11 @@ async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes, N
         raise unreachable(error, url, "download") from error
 
 
-async def _refusal(response: httpx.Response, url: str) -> PortError:
+async def _refusal(response: httpx.Response, url: str) -> WebStatusError:
     said = (await bounded(response, ERROR_BYTES_MAX)).decode(errors="replace").strip()
     words = (
         f"failed to {response.request.method} {url} with status {response.status_code} {response.reason_phrase}: {said}"
     )
-    return PortError("download", words, fault=_FAULTS.get(response.status_code, Fault.SYSTEM))
+    error = WebStatusError("download", words, fault=_FAULTS.get(response.status_code, Fault.SYSTEM))
+    error.status = response.status_code
+    return error

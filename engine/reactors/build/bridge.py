@@ -278,7 +278,7 @@ class Bridge:
             response.source.identifier = f"{kind}://{found.reference}"
             response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
         elif kind in REMOTE:
-            response = remote_meta(source, await self._builds.frontend.pin(self._build, source, asked.name))
+            response = remote_meta(source, await self._builds.frontend.pin(self._build, source, asked.name), asked)
         return encode(response)
 
     async def _image(

@@ -26,6 +26,7 @@ class KeptSource(msgspec.Struct, frozen=True, kw_only=True):
     etag: str = ""
     digest: str = ""
     changed_at: int = 0
+    filename: str = ""
 
 
 class KeptSources:

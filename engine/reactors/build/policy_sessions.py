@@ -73,17 +73,18 @@ def check_meta_request(request: pb.SourceMetaRequest) -> None:
             raise Rejected(Reason.NOT_IMPLEMENTED, f"{subject} are not supported")
 
 
-def remote_meta(source: Source, pin: Pin) -> pb.SourceMetaResponse:
+def remote_meta(source: Source, pin: Pin, request: pb.SourceMetaRequest) -> pb.SourceMetaResponse:
     """Describe a repository or a download that was fetched."""
     response = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
     if (commit := pin.commit) is None:
-        response.http.CopyFrom(pb.HttpMeta(checksum=pin.digest, modified=timestamp(pin.changed_at)))
+        modified = timestamp(pin.changed_at)
+        response.http.CopyFrom(pb.HttpMeta(checksum=pin.digest, filename=pin.filename, modified=modified))
         return response
-    response.git.CopyFrom(pb.GitMeta(checksum=commit.id, ref=commit.reference, commit=commit.text.encode()))
+    response.git.CopyFrom(pb.GitMeta(checksum=commit.id, ref=commit.reference))
     if commit.tag_id:
-        response.git.MergeFrom(
-            pb.GitMeta(checksum=commit.tag_id, commit_checksum=commit.id, tag=commit.tag_text.encode())
-        )
+        response.git.MergeFrom(pb.GitMeta(checksum=commit.tag_id, commit_checksum=commit.id))
+    if request.git.return_object:
+        response.git.MergeFrom(pb.GitMeta(commit=commit.text.encode(), tag=commit.tag_text.encode()))
     return response
 
 

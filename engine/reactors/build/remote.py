@@ -9,6 +9,7 @@ source/http/source.go, source/git/source.go, session/upload.
 from __future__ import annotations
 
 import base64
+import unicodedata
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from urllib.parse import unquote, urlsplit
@@ -17,8 +18,9 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.rfc3339 import NS
 from engine.build.graph import Vertex, digest_of
 from engine.build.operations import NONE, Copy, FileAction, Source
+from engine.build.redaction import without_credentials
 from engine.drivers.ports.build_trees import BuildTrees, NewFile, Permissions
-from engine.drivers.ports.registry import Registry, WebContent, WebRequest
+from engine.drivers.ports.registry import Registry, WebContent, WebRequest, WebStatusError
 from engine.drivers.ports.repositories import Checkout, Repositories, Repository
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
@@ -59,7 +61,7 @@ class RemoteSources:
         if expected and file.digest != expected:
             words = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
             raise PortError("download", words, fault=Fault.INVALID)
-        pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at)
+        pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at, filename=file.filename)
         return Result(outputs=((file.part,),)), pin
 
     async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> KeptSource:
@@ -68,12 +70,26 @@ class RemoteSources:
         if last is not None and last.digest == source.attributes.get("http.checksum"):
             return last
         if last is not None and last.etag:
-            with suppress(PortError):  # not every server knows HEAD
+            headers = {**headers, "If-None-Match": last.etag}
+            # Some servers ignore the condition, and others do not know HEAD.
+            with suppress(PortError):
                 async with self._registry.download(source.identifier, headers, WebRequest("HEAD")) as head:
-                    if head.etag == last.etag:
+                    if head.is_unchanged or head.etag == last.etag:
                         return last
-        async with self._registry.download(source.identifier, headers) as content:
-            file = await self._save(build, source, content)
+        try:
+            async with self._registry.download(source.identifier, headers) as content:
+                if not content.is_unchanged:
+                    file = await self._save(build, source, content)
+                elif last is not None and last.etag:
+                    return last
+                else:
+                    raise PortError("download", "invalid not-modified ETag", fault=Fault.INVALID)
+        except WebStatusError as error:
+            if build.settings.is_classic:
+                raise
+            url = without_credentials(source.identifier)
+            message = f"failed to download {url}: invalid response status {error.status}"
+            raise PortError("download", message, fault=error.fault) from error
         if file.etag or file.digest == source.attributes.get("http.checksum"):
             build.temporary.remove(file.part)
             self._sessions.kept.keep(build, key, file)
@@ -81,25 +97,34 @@ class RemoteSources:
 
     async def _save(self, build: Build, source: Source, content: WebContent) -> KeptSource:
         attributes, part = source.attributes, build.temporary_part(self._entropy.hex_id())
+        named_path = attributes.get("http.filename") or urlsplit(source.identifier).path
+        is_suggested = not attributes.get("http.filename") and content.filename and not content.filename.endswith("/")
         file = NewFile(
-            name=_file_name(attributes.get("http.filename") or urlsplit(source.identifier).path),
+            name=_file_name(content.filename if is_suggested else unquote(named_path)),
             mode=_number(attributes, "http.perm") or _DEFAULT_MODE,
             uid=_number(attributes, "http.uid"),
             gid=_number(attributes, "http.gid"),
             mtime_ns=content.modified_at_ns,
         )
         digest = await self._trees.save(part, file, content.chunks)
-        return KeptSource(part=part, etag=content.etag, digest=digest, changed_at=content.modified_at_ns)
+        return KeptSource(
+            part=part, etag=content.etag, digest=digest, changed_at=content.modified_at_ns, filename=file.name
+        )
 
     async def _headers(self, build: Build, url: str, attributes: Mapping[str, str]) -> dict[str, str]:
         """Return the headers in the source's attributes, and the client's secret for the server."""
         asked = {
-            name.removeprefix(_HEADER): value
+            name.removeprefix(_HEADER).title(): value
             for name, value in attributes.items()
             if name.startswith(_HEADER) and name.removeprefix(_HEADER).lower() in ("accept", "user-agent")
         }
         authorization = await self._web_authorization(build, url, attributes.get("http.authheadersecret", ""))
-        return {"User-Agent": USER_AGENT, **asked, **({"Authorization": authorization} if authorization else {})}
+        return {
+            "User-Agent": USER_AGENT,
+            "Accept-Encoding": "gzip",
+            **asked,
+            **({"Authorization": authorization} if authorization else {}),
+        }
 
     async def _web_authorization(self, build: Build, url: str, secret_id: str) -> str:
         """Return the secret that the source names, else one that is named after the host, else ""."""
@@ -175,8 +200,9 @@ class RemoteSources:
 
 def _file_name(path: str) -> str:
     """Return the last part of a path, as the name of a file."""
-    name = unquote(path).rstrip("/").rpartition("/")[2].replace("\0", "")
-    return name if name not in ("", ".", "..") else "download"
+    name = path.rstrip("/").rpartition("/")[2]
+    has_controls = any(unicodedata.category(character) in ("Cc", "Cs") for character in name)
+    return "download" if has_controls or name in ("", ".", "..") else name
 
 
 def _number(attributes: Mapping[str, str], name: str) -> int:

@@ -83,12 +83,13 @@ class Imported(msgspec.Struct, frozen=True, kw_only=True):
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True):
     """What a source was when it was fetched. digest: `algorithm:hex`, "" for files of the client. changed_at: ns, 0 if
-    unknown. commit: of a repository."""
+    unknown. commit: of a repository. filename: of a download."""
 
     vertex: Vertex
     digest: str = ""
     changed_at: int = 0
     commit: Commit | None = None
+    filename: str = ""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):

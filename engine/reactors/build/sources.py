@@ -47,6 +47,8 @@ _UNSUPPORTED_ATTRIBUTES = (
     "image.layerlimit local.metadatatransfer oci.layerlimit"
 ).split()
 """Ignoring one would skip a check, or give other files than were asked for."""
+_GIT_CREDENTIALS = ("git.authheadersecret", "git.authtokensecret", "git.mountsshsock")
+"""Clients leave these out when they ask what a reference is, and expect the same commit afterwards."""
 INDEXES_MAX = 4
 """Inside each other, in an OCI layout."""
 SCRATCH = "docker.io/library/scratch:latest"
@@ -105,7 +107,7 @@ class Sources:
         response = pb.SourceMetaResponse(source=request.source)
         async with build.showing(f"resolve {without_credentials(source.identifier)}", self._context.clock) as shown:
             if kind in REMOTE:
-                return remote_meta(source, (await self._download(source, build))[1])
+                return remote_meta(source, (await self._download(source, build))[1], request)
             if kind in (IMAGE, LAYOUT):
                 platform = to_value(request.platform, WirePlatform) if request.HasField("platform") else None
                 query = ImageQuery(
@@ -121,11 +123,12 @@ class Sources:
 
     async def _download(self, source: Source, build: Build) -> tuple[Result, Pin]:
         """Fetch a repository or a URL, once in a build."""
-        vertex = make_vertex(source)
-        if vertex.digest not in build.downloads:
+        attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
+        key = make_vertex(replace(source, attributes=attributes)).digest
+        if key not in build.downloads:
             fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
-            build.downloads.setdefault(vertex.digest, await fetch(build, vertex))
-        return build.downloads[vertex.digest]
+            build.downloads.setdefault(key, await fetch(build, make_vertex(source)))
+        return build.downloads[key]
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
         """Return a context from the request, without the files that its `.dockerignore` excludes."""

@@ -1692,6 +1692,27 @@ class ImageMetaRequest(_message.Message):
 Global___ImageMetaRequest: _TypeAlias = ImageMetaRequest  # noqa: Y015
 
 @_typing.final
+class GitMetaRequest(_message.Message):
+    """return_object: also the objects of the commit and of the tag."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RETURN_OBJECT_FIELD_NUMBER: _builtins.int
+    return_object: _builtins.bool
+    def __init__(
+        self,
+        *,
+        return_object: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["return_object", b"return_object"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GitMetaRequest: _TypeAlias = GitMetaRequest  # noqa: Y015
+
+@_typing.final
 class HttpMetaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1720,6 +1741,7 @@ class SourceMetaRequest(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    GIT_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     POLICIES_FIELD_NUMBER: _builtins.int
@@ -1729,6 +1751,8 @@ class SourceMetaRequest(_message.Message):
     def source(self) -> _llb_pb2.Source: ...
     @_builtins.property
     def platform(self) -> _llb_pb2.Platform: ...
+    @_builtins.property
+    def git(self) -> Global___GitMetaRequest: ...
     @_builtins.property
     def image(self) -> Global___ImageMetaRequest: ...
     @_builtins.property
@@ -1742,13 +1766,14 @@ class SourceMetaRequest(_message.Message):
         platform: _llb_pb2.Platform | None = ...,
         name: _builtins.str = ...,
         mode: _builtins.str = ...,
+        git: Global___GitMetaRequest | None = ...,
         image: Global___ImageMetaRequest | None = ...,
         http: Global___HttpMetaRequest | None = ...,
         policies: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "image", b"image", "platform", b"platform", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["git", b"git", "http", b"http", "image", b"image", "platform", b"platform", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "image", b"image", "mode", b"mode", "name", b"name", "platform", b"platform", "policies", b"policies", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["git", b"git", "http", b"http", "image", b"image", "mode", b"mode", "name", b"name", "platform", b"platform", "policies", b"policies", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1814,19 +1839,22 @@ class HttpMeta(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CHECKSUM_FIELD_NUMBER: _builtins.int
+    FILENAME_FIELD_NUMBER: _builtins.int
     MODIFIED_FIELD_NUMBER: _builtins.int
     checksum: _builtins.str
+    filename: _builtins.str
     @_builtins.property
     def modified(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
         checksum: _builtins.str = ...,
+        filename: _builtins.str = ...,
         modified: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["modified", b"modified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "modified", b"modified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "filename", b"filename", "modified", b"modified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,136 @@
+"""What clients of LLB rely on: downloads, policies, positions of errors, warnings. Source: moby/buildkit client."""
+
+from __future__ import annotations
+
+import gzip
+import itertools
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from google.protobuf.message import Message
+
+from engine.build import operations as op
+from engine.build.dockerfile.steps import Output, assemble
+from engine.build.graph import to_definition
+from engine.http2 import grpc
+from engine.reactors.build.bridge import SERVICE
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
+from tests.compat.test_build_capabilities import check, mount, solve
+from tests.compat.test_build_protocol import CONTROL, calling, step
+from tests.linux.test_git import git
+from tests.support.engine import Engine
+from tests.support.neighbour_host import standing_in
+
+pytestmark = pytest.mark.root
+_references = (f"graph-{number}" for number in itertools.count())
+
+
+class Frontend:
+    """The client's side of one build."""
+
+    def __init__(self, caller: grpc.Caller) -> None:
+        self.caller = caller
+        self.reference = next(_references)
+
+    async def call(self, method: str, request: Message, answer: type[Any] = pb.Data) -> Any:
+        metadata = (("buildkit-controlapi-buildid", self.reference),)
+        return decode(await self.caller.call(f"{SERVICE}/{method}", encode(request), metadata), answer)
+
+    async def solve(self, result: Output, **fields: Any) -> pb.Result:
+        request = pb.BridgeSolveRequest(definition=to_definition(assemble(result)), evaluate=True, **fields)
+        response: pb.BridgeSolveResponse = await self.call("Solve", request, pb.BridgeSolveResponse)
+        return response.result
+
+    async def finish(self, result: pb.Result) -> list[pb.VertexWarning]:
+        """End the build, and return its warnings."""
+        await self.call("Return", pb.ReturnRequest(result=result))
+        status = self.caller.open(f"{CONTROL}/Status")
+        await status.send(grpc.framed(encode(pb.StatusRequest(ref=self.reference))), end=True)
+        batches = [decode(message, pb.StatusResponse) async for message in grpc.Messages(status)]
+        return [warning for batch in batches for warning in batch.warnings]
+
+
+@asynccontextmanager
+async def building(engine: Engine, **fields: Any) -> AsyncIterator[Frontend]:
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller, trio.open_nursery() as nursery:
+        frontend = Frontend(caller)
+        request = pb.SolveRequest(ref=frontend.reference, **fields)
+        nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(request))
+        yield frontend
+        nursery.cancel_scope.cancel()
+
+
+class Downloads(SimpleHTTPRequestHandler):
+    """Serves a repository, and generated files. For those it knows no HEAD, and compresses what it sends."""
+
+    def do_GET(self) -> None:
+        if self.path not in ("/file", "/cut"):
+            super().do_GET()
+            return
+        is_unchanged = self.headers["If-None-Match"] == '"1"'
+        self.send_response(304 if is_unchanged else 200)
+        self.send_header("ETag", '"1"')
+        self.send_header("Content-Encoding", self.headers["Accept-Encoding"])
+        self.send_header("Content-Disposition", 'attachment; filename="../my file"')
+        self.end_headers()
+        body = gzip.compress(b"x" * (3 << 20)) + gzip.compress(b"y")
+        with suppress(OSError):
+            self.wfile.write(b"" if is_unchanged else body[:-4] if self.path == "/cut" else body)
+
+    def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
+        _statuses.append(int(code))
+
+
+_statuses: list[int] = []
+
+
+@pytest.fixture
+def server(engine: Engine, tmp_path: Path) -> Iterator[str]:
+    _statuses.clear()
+    with standing_in(engine.name):
+        listener = ThreadingHTTPServer(("127.0.0.1", 0), partial(Downloads, directory=str(tmp_path)))
+    threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
+    with listener:
+        yield f"http://127.0.0.1:{listener.server_port}"
+        listener.shutdown()
+
+
+async def test_a_download_is_decompressed_named_by_its_server_and_revalidated(engine: Engine, server: str) -> None:
+    script = f"test $(wc -c < '/m/my file') = {(3 << 20) + 1}"
+    for _ in range(2):
+        assert await solve(engine, check(script, mount(input=1), files=step(op.Source(f"{server}/file")))) == ""
+    assert _statuses == [200, 404, 304]
+    async with building(engine) as frontend:
+        request = pb.SourceMetaRequest(source={"identifier": f"{server}/file"})
+        assert (await frontend.call("ResolveSourceMeta", request, pb.SourceMetaResponse)).http.filename == "my file"
+
+
+async def test_a_failed_download_says_why(engine: Engine, server: str) -> None:
+    assert "invalid response status 404" in await solve(engine, step(op.Source(f"{server}/missing")))
+    assert "gzip: unexpected EOF" in await solve(engine, step(op.Source(f"{server}/cut")))
+
+
+async def test_a_build_uses_the_commit_that_it_has_resolved(engine: Engine, server: str, tmp_path: Path) -> None:
+    def commit(name: str) -> None:
+        (tmp_path / name).touch()
+        git(tmp_path, "add", "-A")
+        git(tmp_path, "commit", "-q", "-m", name)
+        git(tmp_path, "update-server-info")
+
+    git(tmp_path, "init", "-q", "-b", "main")
+    commit("first")
+    source = {"identifier": "git://repository#main", "attributes": {"git.fullurl": f"{server}/.git"}}
+    async with building(engine) as frontend:
+        meta = await frontend.call("ResolveSourceMeta", pb.SourceMetaRequest(source=source), pb.SourceMetaResponse)
+        assert (meta.git.ref, meta.git.commit) == ("refs/heads/main", b"")
+        commit("second")
+        files = step(op.Source(meta.source.identifier, {**meta.source.attributes, "git.authtokensecret": "TOKEN"}))
+        await frontend.solve(check("test $(ls /m) = first", mount(input=1), files=files))
