@@ -84,6 +84,13 @@ class SourceFile(msgspec.Struct, frozen=True):
     language: str = ""
 
 
+class Excerpt(msgspec.Struct, frozen=True):
+    """A position that clients show with an error."""
+
+    file: SourceFile
+    ranges: tuple[Range, ...]
+
+
 class ProgressGroup(msgspec.Struct, frozen=True):
     """Vertices that are shown as one. weak: the group is only shown if one of its members has output."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import itertools
+import json
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
@@ -15,16 +16,17 @@ from typing import Any
 import pytest
 import trio
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from engine.build import operations as op
 from engine.build.dockerfile.steps import Output, assemble
-from engine.build.graph import to_definition
+from engine.build.graph import Location, Position, Range, SourceFile, to_definition
 from engine.http2 import grpc
 from engine.reactors.build.bridge import SERVICE
 from engine.rpc.messages import decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
 from tests.compat.test_build_capabilities import check, mount, solve
-from tests.compat.test_build_protocol import CONTROL, calling, step
+from tests.compat.test_build_protocol import BUSYBOX, CONTROL, calling, run, step
 from tests.linux.test_git import git
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
@@ -134,3 +136,23 @@ async def test_a_build_uses_the_commit_that_it_has_resolved(engine: Engine, serv
         commit("second")
         files = step(op.Source(meta.source.identifier, {**meta.source.attributes, "git.authtokensecret": "TOKEN"}))
         await frontend.solve(check("test $(ls /m) = first", mount(input=1), files=files))
+
+
+async def test_an_error_has_all_positions_of_its_step(engine: Engine) -> None:
+    graph = assemble(run("false"))
+    files = (SourceFile("first", b"1"), SourceFile("second", b"2", to_definition(assemble(BUSYBOX))))
+    locations = tuple(Location(source, (Range(Position(line)),)) for source, line in ((0, 7), (1, 8), (2, 9)))
+    graph = replace(graph, files=files, locations={list(graph.vertices)[-1]: locations})
+    async with building(engine) as frontend:
+        with pytest.raises(grpc.Status) as raised:
+            await frontend.call("Solve", pb.BridgeSolveRequest(definition=to_definition(graph), evaluate=True))
+    second, first = (json.loads(detail.value) for detail in decode(raised.value.details, pb.Failure).details)
+    assert (first["info"]["filename"], first["ranges"][0]["start"]) == ("first", {"line": 7})
+    assert (second["info"]["filename"], len(second["info"]["definition"]["def"])) == ("second", 2)
+
+
+async def test_a_warning_of_a_frontend_reaches_the_client_whole(engine: Engine) -> None:
+    async with building(engine) as frontend:
+        await frontend.call("Warn", pb.WarnRequest(short=b"careful", detail=(b"a", b"b"), info={"filename": "file"}))
+        (warning,) = await frontend.finish(pb.Result())
+    assert (list(warning.detail), warning.info.filename) == ([b"a", b"b"], "file")

@@ -25,7 +25,7 @@ from engine.build.dockerfile.interface import (
     Unresolved,
 )
 from engine.build.frontend_results import refs_of, result_of
-from engine.build.graph import Graph, Range, to_definition
+from engine.build.graph import Graph, Range, SourceFile, to_definition
 from engine.build.operations import Exec, Platform, Source, Stat
 from engine.build.outputs import Exporter, attestations_of, invalid
 from engine.build.programs import SPDX, scan
@@ -335,6 +335,7 @@ class Bridge:
             detail="\n".join(line.decode(errors="replace") for line in said.detail),
             url=said.url,
             ranges=tuple(to_value(span, Range) for span in said.ranges),
+            file=to_value(said.info, SourceFile) if said.HasField("info") else None,
         )
         self._build.progress.show(Warned(vertex=Digest(said.digest), warning=warning, level=said.level))
         return b""
@@ -370,7 +371,7 @@ def pong(builds: Builds) -> bytes:
 def status_of(error: Exception) -> Status:
     """Return the status with which a call ends after an error."""
     if isinstance(error, Failed):
-        error = error.error_with_place()
+        return status_of_failure(error.error, error.excerpts)
     if isinstance(error, Rejected | PortError):
         return status_of_failure(error)
     _bugs.report(error)

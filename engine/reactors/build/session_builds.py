@@ -123,7 +123,7 @@ async def _reported(builds: Builds, build: Build, job: Job, emit: Emit) -> Mappi
         try:
             return await job.run(build, Bridge(builds, build, {}))
         except Failed as failed:
-            failure = failed.error_with_place()
+            failure = failed.error
         except Status as status:
             failure = PortError("build", status.message)
         except (Rejected, PortError) as error:

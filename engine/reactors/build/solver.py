@@ -27,8 +27,7 @@ from engine.aggregates.build import BeginStep, ReportStepDone, ReportStepFailed,
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
 from engine.build.cache_format import bases
-from engine.build.dockerfile.interface import DockerfileError
-from engine.build.graph import Graph, Vertex
+from engine.build.graph import Excerpt, Graph, Vertex
 from engine.build.keys import Ingredients, Key, recipe, settings
 from engine.build.operations import NONE, Exec, File, Source
 from engine.build.operations import Build as Nested
@@ -59,6 +58,8 @@ DEFINITION = "buildkit.llb.definition"
 DEFINITION_BYTES_MAX = 16 << 20
 VERTICES_MAX = 200_000
 """Of all graphs of one build."""
+EXCERPTS_MAX = 8
+"""Of one error. Each has a copy of its file."""
 
 logger = logging.getLogger("ishmael.build")
 
@@ -72,13 +73,12 @@ class Failed(Exception):  # noqa: N818 - it says what became of the build
         self.graph = graph
         self.digest = digest
 
-    def error_with_place(self) -> Rejected | PortError:
-        """Return the error with the position of the vertex in the Dockerfile."""
-        places = self.graph.locations.get(self.digest, ())
-        if isinstance(self.error, DockerfileError) or not places or not 0 <= places[0].source < len(self.graph.files):
-            return self.error
-        file = self.graph.files[places[0].source]
-        return DockerfileError(self.error.message, tuple(place.ranges for place in places), file)
+    @property
+    def excerpts(self) -> tuple[Excerpt, ...]:
+        """The positions of the vertex in its source files. As in BuildKit, the last comes first."""
+        files, locations = self.graph.files, self.graph.locations.get(self.digest, ())
+        known = [location for location in locations if 0 <= location.source < len(files)]
+        return tuple(Excerpt(files[location.source], location.ranges) for location in reversed(known[:EXCERPTS_MAX]))
 
 
 class _Visit(msgspec.Struct, frozen=True):

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import msgspec
 from google.protobuf import any_pb2
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.build.dockerfile.interface import DockerfileError, UnsupportedError
-from engine.build.graph import Range, SourceFile
+from engine.build.graph import Excerpt, Range, SourceFile
 from engine.errors import Fault, PortError
 from engine.http2 import grpc
 from engine.http2.grpc import Status
 from engine.reactors.build.progress import Item, Output, Transferred, VertexShown, Warned
-from engine.rpc.messages import encode, timestamp, to_message, valid_text
+from engine.rpc.messages import decode, encode, timestamp, to_message, valid_text
 from engine.rpc.proto import buildkit_pb2 as pb
 from engine.rpc.proto import llb_pb2
 
@@ -67,23 +68,27 @@ def _warning(item: Warned) -> pb.VertexWarning:
         vertex=item.vertex,
         level=item.level,
         short=warning.short.encode(),
-        detail=(warning.detail.encode(),) if warning.detail else (),
+        detail=warning.detail.encode().splitlines(),
         url=warning.url,
         info=to_message(warning.file, llb_pb2.SourceFile) if warning.file else None,
         ranges=[to_message(span, llb_pb2.Range) for span in warning.ranges],
     )
 
 
-def status_of_failure(error: Rejected | PortError) -> Status:
-    """Include the positions in the Dockerfile, of which clients show an excerpt."""
+def status_of_failure(error: Rejected | PortError, excerpts: Sequence[Excerpt] = ()) -> Status:
+    """Return the status for an error, with the details that clients read.
+
+    Args:
+        excerpts: Of the vertex that has failed. An error in a Dockerfile has its own.
+    """
     missing = error.reason is Reason.NOT_IMPLEMENTED if isinstance(error, Rejected) else error.fault in _MISSING
-    code = grpc.UNIMPLEMENTED if missing else grpc.UNKNOWN
-    details: tuple[any_pb2.Any, ...] = ()
+    code = grpc.UNIMPLEMENTED if missing and not excerpts else grpc.UNKNOWN
     if isinstance(error, DockerfileError) and error.file is not None:
-        details = tuple(_place(error.file, ranges) for ranges in error.ranges)
+        excerpts = [Excerpt(error.file, ranges) for ranges in error.ranges]
+    details = [_place(excerpt.file, excerpt.ranges) for excerpt in excerpts]
     if isinstance(error, UnsupportedError):
         kind = f"github.com/moby/buildkit/errdefs.{error.kind}+json"
-        details = (any_pb2.Any(type_url=kind, value=msgspec.json.encode({"name": error.name})),)
+        details.append(any_pb2.Any(type_url=kind, value=msgspec.json.encode({"name": error.name})))
     failure = pb.Failure(code=code, message=valid_text(error.message), details=details)
     return Status(code, error.message, encode(failure) if details else b"")
 
@@ -94,8 +99,12 @@ def _place(file: SourceFile, ranges: Sequence[Range]) -> any_pb2.Any:
     def position(line: int, character: int) -> dict[str, int]:
         return {name: value for name, value in (("line", line), ("character", character)) if value}
 
+    info: dict[str, object] = {"filename": file.filename, "data": file.data, "language": file.language}
+    if file.definition:
+        with suppress(ValueError):
+            info["definition"] = {"def": list(decode(file.definition, llb_pb2.Definition).operations)}
     found = {
-        "info": {"filename": file.filename, "data": file.data, "language": file.language},
+        "info": info,
         "ranges": [
             {
                 "start": position(each.start.line, each.start.character),
