@@ -190,6 +190,26 @@ def vertex(operation: Operation, inputs: Sequence[Input] = (), platform: Platfor
     return Vertex(digest=digest_of(encoded), operation=operation, inputs=op.inputs, platform=platform, encoded=encoded)
 
 
+def with_sources(graph: Graph, sources: Mapping[Digest, Source]) -> Graph:
+    """Replace the sources with these digests. They get new digests, and so do all vertices that depend on them."""
+    digests: dict[str, Digest] = {}
+    vertices: dict[Digest, Vertex] = {}
+    for digest, old in graph.vertices.items():
+        inputs = tuple(Input(digests[edge.digest], edge.index) for edge in old.inputs)
+        operation = sources.get(digest, old.operation)
+        is_same = operation == old.operation and inputs == old.inputs
+        new = old if is_same else vertex(operation, inputs, old.platform)
+        digests[digest] = new.digest
+        vertices[new.digest] = new
+    return Graph(
+        vertices=vertices,
+        result=graph.result and Input(digests[graph.result.digest], graph.result.index),
+        metadata={digests[digest]: metadata for digest, metadata in graph.metadata.items()},
+        locations={digests[digest]: locations for digest, locations in graph.locations.items()},
+        files=graph.files,
+    )
+
+
 def to_definition(graph: Graph) -> bytes:
     """Return BuildKit's `Definition`."""
     operations = [one.encoded for one in graph.vertices.values()]

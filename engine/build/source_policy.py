@@ -6,6 +6,7 @@ Source: moby/buildkit sourcepolicy.
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -15,12 +16,16 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import regexp
 from engine.aggregates.values.patterns import SearchBudget, all_compiled
 from engine.build.operations import Source
+from engine.rpc.messages import to_value
+from engine.rpc.proto import buildkit_pb2 as pb
 
 ALLOW, DENY, CONVERT = range(3)
 WILDCARD, EXACT, REGEX = range(3)
 EQUAL, NOT_EQUAL, MATCHES = range(3)
 CONVERSIONS_MAX = 20
 LENGTH_MAX = 4096
+POLICIES_MAX = 16
+"""Of one request."""
 
 
 class Constraint(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,18 +52,64 @@ class PolicyRule(msgspec.Struct, frozen=True, kw_only=True):
     update: Source = Source()
 
 
-def checked(source: Source, rules: Sequence[PolicyRule]) -> Source:
-    """Return the source to use instead. Raises Rejected: FORBIDDEN if it is denied, INVALID for malformed rules."""
+Policy = tuple[PolicyRule, ...]
+
+
+class PolicyDeniedError(Rejected):
+    """The client's policy has denied a source. `reasons` are its explanations for the user."""
+
+    def __init__(self, message: str, reasons: tuple[str, ...]) -> None:
+        super().__init__(Reason.FORBIDDEN, message)
+        self.reasons = reasons
+
+
+def read_policies(policies: Sequence[pb.Policy]) -> tuple[Policy, ...]:
+    """Convert the policies of a request.
+
+    Raises:
+        Rejected: A rule is incomplete or has an unknown action, or there are too many policies.
+    """
+    if len(policies) > POLICIES_MAX:
+        raise Rejected(Reason.INVALID, f"more than {POLICIES_MAX} source policies")
+    for rule in (rule for policy in policies for rule in policy.rules):
+        if not rule.HasField("selector"):
+            raise Rejected(Reason.INVALID, "invalid nil selector in policy")
+        if rule.action not in (ALLOW, DENY, CONVERT):
+            raise Rejected(Reason.INVALID, f"source policy: unknown type of action: {rule.action}")
+        if rule.action == CONVERT and not rule.HasField("update"):
+            raise Rejected(Reason.INVALID, "source policy: missing destination for convert rule")
+    return tuple(tuple(to_value(rule, PolicyRule) for rule in policy.rules) for policy in policies)
+
+
+def checked(source: Source, *policies: Policy) -> Source:
+    """Return the source to use instead. Each of the policies must allow it.
+
+    Raises:
+        Rejected: FORBIDDEN if it is denied, INVALID for malformed rules.
+    """
     try:
-        expressions = _Expressions(rules)
+        expressions = _Expressions([rule for rules in policies for rule in rules])
         for _ in range(CONVERSIONS_MAX):
-            converted = _applied(source, rules, expressions)
-            if converted == source:
+            source = _canonical(source)
+            conversions = (_applied(source, rules, expressions) for rules in policies)
+            converted = next((conversion for conversion in conversions if conversion != source), None)
+            if converted is None:
                 return source
             source = converted
     except regexp.PatternError as error:
         raise Rejected(Reason.INVALID, f"source policy: {error}") from error
     raise Rejected(Reason.INVALID, "too many mutations on a single source")
+
+
+def _canonical(source: Source) -> Source:
+    """Spell the folder of a repository as it is used, so that `..` cannot get it past a rule."""
+    repository, _, fragment = source.identifier.partition("#")
+    reference, _, folder = fragment.partition(":")
+    if not repository.startswith("git://") or not folder:
+        return source
+    folder = posixpath.normpath(f"/{folder}").lstrip("/")
+    fragment = f"{reference}:{folder}" if folder else reference
+    return Source(identifier=f"{repository}#{fragment}".removesuffix("#"), attributes=source.attributes)
 
 
 class _Expressions:

@@ -18,15 +18,17 @@ import trio
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
+from engine.aggregates.decider import Rejected
 from engine.build import operations as op
 from engine.build.dockerfile.steps import Output, assemble
 from engine.build.graph import Location, Position, Range, SourceFile, to_definition
+from engine.build.source_policy import ALLOW, CONVERT, DENY, PolicyDeniedError, read_policies
 from engine.http2 import grpc
-from engine.reactors.build.bridge import SERVICE
+from engine.reactors.build.bridge import SERVICE, status_of
 from engine.rpc.messages import decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
-from tests.compat.test_build_capabilities import check, mount, solve
-from tests.compat.test_build_protocol import BUSYBOX, CONTROL, calling, run, step
+from tests.compat.test_build_capabilities import IMAGE, check, mount, solve
+from tests.compat.test_build_protocol import BUSYBOX, CONTROL, calling, file, run, solving, step
 from tests.linux.test_git import git
 from tests.support.engine import Engine
 from tests.support.neighbour_host import standing_in
@@ -156,3 +158,53 @@ async def test_a_warning_of_a_frontend_reaches_the_client_whole(engine: Engine) 
         await frontend.call("Warn", pb.WarnRequest(short=b"careful", detail=(b"a", b"b"), info={"filename": "file"}))
         (warning,) = await frontend.finish(pb.Result())
     assert (list(warning.detail), warning.info.filename) == ([b"a", b"b"], "file")
+
+
+def policy(action: int, identifier: str, **fields: Any) -> pb.Policy:
+    return pb.Policy(rules=[pb.PolicyRule(action=action, selector={"identifier": identifier}, **fields)])
+
+
+async def test_a_policy_of_one_request_applies_to_that_request(engine: Engine) -> None:
+    other = step(op.Source("docker-image://other"))
+    convert = policy(CONVERT, "docker-image://other", update={"identifier": IMAGE})
+    async with building(engine) as frontend:
+        await frontend.solve(check("test -e /bin/sh", below=file(other, "/f", b"")), policies=[convert])
+        with pytest.raises(grpc.Status, match="denied by policy"):
+            await frontend.solve(other, policies=[convert, policy(DENY, IMAGE), policy(ALLOW, "*")])
+        await frontend.solve(BUSYBOX)
+        request = pb.ResolveConfigRequest(ref="other", policies=[convert])
+        assert "busybox" in (await frontend.call("ResolveImageConfig", request, pb.ResolveConfigResponse)).ref
+        with pytest.raises(grpc.Status, match="denied by policy"):
+            source = {"identifier": "git://host/repository#main:../a/./b"}
+            deny = policy(DENY, "git://host/repository#main:a/b")
+            await frontend.call("ResolveSourceMeta", pb.SourceMetaRequest(source=source, policies=[deny]))
+
+
+@pytest.mark.parametrize(
+    ("malformed", "error"),
+    [
+        (pb.Policy(rules=[pb.PolicyRule(action=DENY)]), "invalid nil selector"),
+        (policy(9000, "*"), "unknown type"),
+        (policy(CONVERT, "*"), "missing destination"),
+    ],
+)
+def test_a_malformed_policy_is_refused(malformed: pb.Policy, error: str) -> None:
+    with pytest.raises(Rejected, match=error):
+        read_policies([malformed])
+
+
+def test_the_reasons_of_a_policy_are_a_detail_of_the_error() -> None:
+    (detail,) = decode(status_of(PolicyDeniedError("denied", ("why",))).details, pb.Failure).details
+    assert json.loads(detail.value)["denyMessages"] == [{"message": "why"}]
+
+
+async def test_a_source_may_be_the_lowest_layers_of_an_image(engine: Engine) -> None:
+    def lowest(limit: int) -> Output:
+        return step(op.Source("docker-image://docker.io/library/limited:latest", {"image.layerlimit": str(limit)}))
+
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("limited", file(BUSYBOX, "/top", b""))))
+    layer_count = len(engine.json("/images/limited/json")["RootFS"]["Layers"])
+    assert await solve(engine, check("test ! -e /top", below=lowest(layer_count - 1))) == ""
+    assert "invalid layer limit" in await solve(engine, lowest(0))
+    assert "greater than the number of layers" in await solve(engine, lowest(layer_count + 1))

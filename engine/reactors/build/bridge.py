@@ -8,6 +8,7 @@ Source: moby/buildkit frontend/gateway/gateway.go.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 import trio
 
@@ -25,10 +26,11 @@ from engine.build.dockerfile.interface import (
     Unresolved,
 )
 from engine.build.frontend_results import refs_of, result_of
-from engine.build.graph import Graph, Range, SourceFile, to_definition
+from engine.build.graph import Graph, Range, SourceFile, to_definition, with_sources
 from engine.build.operations import Exec, Platform, Source, Stat
 from engine.build.outputs import Exporter, attestations_of, invalid
 from engine.build.programs import SPDX, scan
+from engine.build.source_policy import Policy, checked, read_policies
 from engine.bulkhead import Bulkhead
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
@@ -38,7 +40,7 @@ from engine.reactors.build.cache_transfers import CacheTransfers
 from engine.reactors.build.gateway import run_frontend
 from engine.reactors.build.policy_sessions import check_meta_request, remote_meta
 from engine.reactors.build.progress import Warned
-from engine.reactors.build.requests import read_graph, read_request
+from engine.reactors.build.requests import REQUEST_BYTES_MAX, decoded, read_graph, read_request
 from engine.reactors.build.results import Build, Once, together
 from engine.reactors.build.service import Builds
 from engine.reactors.build.sessions import bare_id, check_named, is_named
@@ -201,9 +203,11 @@ class Bridge:
         if not self._is_image:
             await CacheTransfers(self._builds, self._build).load(places)
 
-    async def _graph(self, definition: bytes) -> Graph:
-        """Read a graph of the caller, and admit the sessions that it names."""
+    async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
+        """Read a graph of the caller, apply its policies for this graph, and admit the sessions that it names."""
         graph = await read_graph(definition)
+        if policies:
+            graph = await decoded(definition, partial(with_sources, graph, await _allowed_sources(graph, policies)))
         sources = (one.operation for one in graph.vertices.values() if isinstance(one.operation, Source))
         self._admit_sessions(one.attributes.get(key, "") for one in sources for key in ("local.session", "oci.session"))
         return graph
@@ -242,13 +246,14 @@ class Bridge:
 
     async def _solve(self, call: Call) -> bytes:
         request = await read_request(call, pb.BridgeSolveRequest)
-        if any(request.policies):
-            raise Rejected(Reason.NOT_IMPLEMENTED, "source policies for a part of a build are not supported")
+        policies = _read_policies(request.policies)
+        if request.frontend and any(policies):
+            raise Rejected(Reason.NOT_IMPLEMENTED, "source policies for a call of another frontend are not supported")
         await self._import([to_value(place, Exporter) for place in request.cache_imports])
         if request.frontend:
             result = await self._frontend(request.frontend, request.options, request.frontend_inputs)
         else:
-            result = pb.Result(ref=self._refer(await self._graph(request.definition)))
+            result = pb.Result(ref=self._refer(await self._graph(request.definition, policies)))
         if request.evaluate:
             await together(self._tree, refs_of(result).values())
         return encode(pb.BridgeSolveResponse(result=result))
@@ -262,17 +267,21 @@ class Bridge:
 
     async def _resolve_config(self, call: Call) -> bytes:
         asked = await read_request(call, pb.ResolveConfigRequest)
-        check_meta_request(pb.SourceMetaRequest(policies=asked.policies))
-        layout = (asked.session, asked.store) if asked.store else None
-        found = await self._image(asked.ref, _platform(asked), asked.mode, asked.name, layout)
+        store = {"oci.session": asked.session, "oci.store": asked.store} if asked.store else {}
+        source = Source(identifier=f"{LAYOUT if asked.store else IMAGE}://{asked.ref}", attributes=store)
+        source = checked(source, *_read_policies(asked.policies))
+        kind, _, name = source.identifier.partition("://")
+        if kind not in (IMAGE, LAYOUT):
+            raise invalid(f"a policy has converted the image {asked.ref} to a source of the kind {kind}://")
+        found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
         return encode(pb.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
 
     async def _resolve_source(self, call: Call) -> bytes:
         asked = await read_request(call, pb.SourceMetaRequest)
         check_meta_request(asked)
-        source = to_value(asked.source, Source)
+        source = checked(to_value(asked.source, Source), *_read_policies(asked.policies))
         kind, _, name = source.identifier.partition("://")
-        response = pb.SourceMetaResponse(source=asked.source)
+        response = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
         if kind in (IMAGE, LAYOUT):
             found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
             response.source.identifier = f"{kind}://{found.reference}"
@@ -376,6 +385,22 @@ def status_of(error: Exception) -> Status:
         return status_of_failure(error)
     _bugs.report(error)
     return Status(grpc.INTERNAL, f"internal error: {error!r}")
+
+
+def _read_policies(policies: Sequence[pb.Policy]) -> tuple[Policy, ...]:
+    if sum(policy.ByteSize() for policy in policies) > REQUEST_BYTES_MAX:
+        raise invalid(f"the source policies are larger than {REQUEST_BYTES_MAX} bytes")
+    return read_policies(policies)
+
+
+async def _allowed_sources(graph: Graph, policies: Sequence[Policy]) -> dict[Digest, Source]:
+    """Return what the policies make of each source of a graph. Raises Rejected if they deny one."""
+    sources = {}
+    for digest, vertex in graph.vertices.items():
+        if isinstance(vertex.operation, Source):
+            sources[digest] = checked(vertex.operation, *policies)
+            await trio.lowlevel.checkpoint()
+    return sources
 
 
 def _returned(said: pb.ReturnRequest) -> pb.Result:

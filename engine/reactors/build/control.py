@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Cause, Rejected
 from engine.aggregates.values.traceparent import EXPORT_SPANS, traceparent
 from engine.build.dockerfile.interface import DOCKERFILE
-from engine.build.source_policy import PolicyRule
+from engine.build.source_policy import read_policies
 from engine.errors import PortError
 from engine.http2 import grpc
 from engine.http2.connection import ByteStream, Connection, Gone, Serve
@@ -34,7 +34,7 @@ from engine.reactors.build.service import VERSION, Builds
 from engine.reactors.build.statuses import status_response
 from engine.reactors.build.steps import entitlements_of
 from engine.reactors.build.stores import CONTENT
-from engine.rpc.messages import decode, encode, sorted_dict, timestamp, to_value, valid_text
+from engine.rpc.messages import decode, encode, sorted_dict, timestamp, valid_text
 from engine.rpc.proto import buildkit_pb2 as pb
 
 STATUS_PAUSE_S = 0.1
@@ -167,7 +167,7 @@ class Control:
         settings = Settings(
             entitlements=entitlements_of(tuple(request.entitlements), self._builds.config),
             platform=self._builds.host,
-            policy=tuple(to_value(rule, PolicyRule) for rule in request.policy.rules),
+            policy=read_policies([request.policy])[0],
             policy_session=request.policy_session,
         )
         begun = self._builds.begun(

@@ -23,7 +23,8 @@ from engine.rpc.proto import llb_pb2
 CHECK_POLICY = "/moby.buildkit.v1.sourcepolicy.policysession.PolicyVerifier/CheckPolicy"
 CALLS_MAX = 10
 """For one source, with its conversions."""
-_DENY_MESSAGES_LENGTH_MAX = 4096
+_DENY_MESSAGES_MAX = 16
+_DENY_MESSAGE_LENGTH_MAX = 512
 
 Describe = Callable[[Source, pb.SourceMetaRequest], Awaitable[pb.SourceMetaResponse]]
 """Resolves a source for the client, without asking the policy."""
@@ -66,7 +67,6 @@ def check_meta_request(request: pb.SourceMetaRequest) -> None:
     unsupported = {
         "the attestations and signatures of images": request.image.attestation_chain,
         "checksums for the signatures of downloads": request.http.HasField("checksum_request"),
-        "source policies for a part of a build": any(request.policies),
     }
     for subject, is_requested in unsupported.items():
         if is_requested:
@@ -102,5 +102,7 @@ async def _ask(session: Session, metadata: pb.SourceMetaResponse, platform: Plat
 
 def _denied(source: Source, decision: pb.PolicyDecision) -> Rejected:
     """buildx recognises the first part of the message."""
-    reasons = "".join(f"\n - {reason.message}" for reason in decision.deny_messages)[:_DENY_MESSAGES_LENGTH_MAX]
-    return Rejected(Reason.FORBIDDEN, f'source "{source.identifier}" not allowed by policy: action DENY{reasons}')
+    reasons = tuple(reason.message[:_DENY_MESSAGE_LENGTH_MAX] for reason in decision.deny_messages[:_DENY_MESSAGES_MAX])
+    listing = "".join(f"\n - {reason}" for reason in reasons)
+    message = f'source "{source.identifier}" not allowed by policy: action DENY{listing}'
+    return source_policy.PolicyDeniedError(message, reasons)

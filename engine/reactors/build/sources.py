@@ -44,7 +44,7 @@ IMAGE, LAYOUT, LOCAL = "docker-image", "oci-layout", "local"
 REMOTE = ("git", "http", "https")
 _UNSUPPORTED_ATTRIBUTES = (
     "git.bundle git.checkoutbundle git.knownsshhosts git.sig.pubkey http.sig.pubkey http.sig.signature "
-    "image.layerlimit local.metadatatransfer oci.layerlimit"
+    "local.metadatatransfer"
 ).split()
 """Ignoring one would skip a check, or give other files than were asked for."""
 _GIT_CREDENTIALS = ("git.authheadersecret", "git.authtokensecret", "git.mountsshsock")
@@ -312,10 +312,26 @@ def layout_of(source: Source) -> tuple[str, str] | None:
 
 
 def _stacked(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...], digest: str) -> Result:
+    layers = layers[: _layer_limit(vertex, len(layers))]
     build.layers |= {layer.chain_id: layer for layer in layers}
     build.pins[vertex.digest] = Pin(vertex=vertex, digest=digest)
     chain = tuple(layer.chain_id for layer in layers)
     return Result(outputs=(chain,), key=source_ingredients(vertex, chain[-1] if chain else "").key)
+
+
+def _layer_limit(vertex: Vertex, layer_count: int) -> int:
+    """Return how many of an image's layers the source asks for, from the lowest. Raises Rejected(INVALID)."""
+    assert isinstance(vertex.operation, Source), "only sources have layers of images"
+    limit = vertex.operation.attributes.get("oci.layerlimit" if layout_of(vertex.operation) else "image.layerlimit")
+    if limit is None:
+        return layer_count
+    if not regexp.fullmatch(r"[1-9][0-9]{0,8}", limit):
+        raise Rejected(Reason.INVALID, f"invalid layer limit {limit}")
+    if int(limit) > layer_count:
+        raise Rejected(
+            Reason.INVALID, f"layer limit {limit} is greater than the number of layers in the image {layer_count}"
+        )
+    return int(limit)
 
 
 def _own(platform: WirePlatform) -> Platform:

@@ -11,6 +11,7 @@ from google.protobuf import any_pb2
 from engine.aggregates.decider import Reason, Rejected
 from engine.build.dockerfile.interface import DockerfileError, UnsupportedError
 from engine.build.graph import Excerpt, Range, SourceFile
+from engine.build.source_policy import DENY, PolicyDeniedError
 from engine.errors import Fault, PortError
 from engine.http2 import grpc
 from engine.http2.grpc import Status
@@ -20,6 +21,7 @@ from engine.rpc.proto import buildkit_pb2 as pb
 from engine.rpc.proto import llb_pb2
 
 SOURCE_DETAIL = "github.com/moby/buildkit/errdefs.Source+json"
+DECISION_DETAIL = "github.com/moby/buildkit/policysession.DecisionResponse+json"
 _MISSING = (Fault.NOT_IMPLEMENTED,)
 
 
@@ -89,6 +91,9 @@ def status_of_failure(error: Rejected | PortError, excerpts: Sequence[Excerpt] =
     if isinstance(error, UnsupportedError):
         kind = f"github.com/moby/buildkit/errdefs.{error.kind}+json"
         details.append(any_pb2.Any(type_url=kind, value=msgspec.json.encode({"name": error.name})))
+    if isinstance(error, PolicyDeniedError):
+        decision = {"action": DENY, "denyMessages": [{"message": reason} for reason in error.reasons]}
+        details.append(any_pb2.Any(type_url=DECISION_DETAIL, value=msgspec.json.encode(decision)))
     failure = pb.Failure(code=code, message=valid_text(error.message), details=details)
     return Status(code, error.message, encode(failure) if details else b"")
 

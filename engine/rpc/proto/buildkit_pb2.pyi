@@ -1502,7 +1502,7 @@ class BridgeSolveRequest(_message.Message):
     @_builtins.property
     def frontend_inputs(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]: ...
     @_builtins.property
-    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def policies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Policy]: ...
     def __init__(
         self,
         *,
@@ -1512,7 +1512,7 @@ class BridgeSolveRequest(_message.Message):
         cache_imports: _abc.Iterable[Global___Exporter] | None = ...,
         frontend_inputs: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         evaluate: _builtins.bool = ...,
-        policies: _abc.Iterable[_builtins.bytes] | None = ...,
+        policies: _abc.Iterable[Global___Policy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1627,7 +1627,7 @@ class ResolveConfigRequest(_message.Message):
     @_builtins.property
     def platform(self) -> _llb_pb2.Platform: ...
     @_builtins.property
-    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def policies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Policy]: ...
     def __init__(
         self,
         *,
@@ -1637,7 +1637,7 @@ class ResolveConfigRequest(_message.Message):
         name: _builtins.str = ...,
         session: _builtins.str = ...,
         store: _builtins.str = ...,
-        policies: _abc.Iterable[_builtins.bytes] | None = ...,
+        policies: _abc.Iterable[Global___Policy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1758,7 +1758,7 @@ class SourceMetaRequest(_message.Message):
     @_builtins.property
     def http(self) -> Global___HttpMetaRequest: ...
     @_builtins.property
-    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def policies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Policy]: ...
     def __init__(
         self,
         *,
@@ -1769,7 +1769,7 @@ class SourceMetaRequest(_message.Message):
         git: Global___GitMetaRequest | None = ...,
         image: Global___ImageMetaRequest | None = ...,
         http: Global___HttpMetaRequest | None = ...,
-        policies: _abc.Iterable[_builtins.bytes] | None = ...,
+        policies: _abc.Iterable[Global___Policy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["git", b"git", "http", b"http", "image", b"image", "platform", b"platform", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
