@@ -6,14 +6,15 @@ read. Source: moby/buildkit exporter/containerimage/exptypes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import msgspec
 
+from engine.aggregates.decider import Rejected
 from engine.build.dockerfile.image import PATH
 from engine.build.dockerfile.interface import BuiltImage, Outcome
-from engine.build.dockerfile.platforms import normalized, spelled
+from engine.build.dockerfile.platforms import normalized, parse, spelled
 from engine.build.graph import Graph
 from engine.build.manifests import platform_json
 from engine.build.operations import Platform
@@ -85,6 +86,33 @@ def images_of(result: pb.Result, graph_of: Callable[[str], Graph], host: Platfor
         )
         images.append(image)
     return tuple(images)
+
+
+def platform_warning(requested: str, built: Sequence[Platform], host: Platform, *, is_by_platform: bool) -> str:
+    """Say how the platforms of a result differ from those that the client has asked for; "" if they do not.
+
+    Source: moby/buildkit exporter/verifier.
+
+    Args:
+        requested: The option `platform`; "" for the host's.
+        is_by_platform: The result has a reference for each platform.
+    """
+    try:
+        platforms = [parse(text, host) for text in requested.split(",")] if requested else [host]
+    except Rejected as error:
+        return f"Invalid platform result requested: {error.message}"
+    if not any(platform.os_version for platform in platforms):
+        built = [msgspec.structs.replace(platform, os_version="") for platform in built]
+    expected, actual = (sorted(spelled(normalized(platform)) for platform in group) for group in (platforms, built))
+    if len(set(expected)) < len(expected):
+        return f'Duplicate platform result requested "{requested}"'
+    if expected == actual:
+        return ""
+    if len(expected) == len(actual) == 1:
+        return f'Requested platform "{expected[0]}" does not match result platform "{actual[0]}"'
+    if not is_by_platform:
+        return "Multiple platforms requested but result is not multi-platform"
+    return f"Requested platforms {','.join(expected)} do not match result platforms {','.join(actual)}"
 
 
 def refs_of(result: pb.Result) -> dict[str, str]:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Rejected
 from engine.build import operations as op
 from engine.build.dockerfile.steps import Output, assemble
+from engine.build.frontend_results import platform_warning
 from engine.build.graph import Location, Position, Range, SourceFile, to_definition
 from engine.build.source_policy import ALLOW, CONVERT, DENY, PolicyDeniedError, read_policies
 from engine.http2 import grpc
@@ -208,3 +209,23 @@ async def test_a_source_may_be_the_lowest_layers_of_an_image(engine: Engine) -> 
     assert await solve(engine, check("test ! -e /top", below=lowest(layer_count - 1))) == ""
     assert "invalid layer limit" in await solve(engine, lowest(0))
     assert "greater than the number of layers" in await solve(engine, lowest(layer_count + 1))
+
+
+async def test_a_result_for_other_platforms_gets_a_warning(engine: Engine) -> None:
+    async with building(engine, frontend_attributes={"platform": "linux/amd64,linux/arm64"}) as frontend:
+        (warning,) = await frontend.finish(await frontend.solve(BUSYBOX))
+    assert warning.short == b"Multiple platforms requested but result is not multi-platform"
+
+
+@pytest.mark.parametrize(
+    ("requested", "built", "warning"),
+    [
+        ("", "amd64", ""),
+        ("linux/aarch64,linux/amd64", "amd64 arm64", ""),
+        ("linux/arm64", "amd64", 'Requested platform "linux/arm64" does not match result platform "linux/amd64"'),
+        ("", "amd64 arm64", "Requested platforms linux/amd64 do not match result platforms linux/amd64,linux/arm64"),
+    ],
+)
+def test_platforms_are_compared_in_one_spelling(requested: str, built: str, warning: str) -> None:
+    platforms = [op.Platform(architecture, "linux") for architecture in built.split()]
+    assert platform_warning(requested, platforms, op.Platform("amd64", "linux"), is_by_platform=True) == warning

@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.build.dockerfile.interface import BuiltImage
-from engine.build.frontend_results import images_of, texts_of
+from engine.build.dockerfile.interface import BuiltImage, LintWarning
+from engine.build.frontend_results import images_of, platform_warning, refs_of, texts_of
 from engine.build.manifests import Attestation
 from engine.build.outputs import (
     FILES,
@@ -91,6 +91,7 @@ class Job:
         products = await together(partial(self._product, build), images)
         attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
         built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs"))
+        await self._verify_platforms(build, result, images)
         separate = [one for one in self._cache_outputs if one.place.type != INLINE]
         response = texts_of(result, "frontend.")
         annotations = annotations_of(texts_of(result, "annotation"))
@@ -103,6 +104,17 @@ class Job:
         for one in separate:
             response |= await caches.save(one, products)
         return response
+
+    async def _verify_platforms(self, build: Build, result: pb.Result, images: Sequence[BuiltImage]) -> None:
+        """Warn if a frontend has built for other platforms than it was asked to."""
+        if not any(refs_of(result).values()):
+            return
+        # Older clients give their options only to the frontend.
+        requested = self._options.get("platform") or build.options.get("platform", "")
+        built = [image.platform for image in images]
+        if warning := platform_warning(requested, built, self._builds.host, is_by_platform=result.HasField("refs")):
+            async with build.showing("Verifying build result", self._builds.clock) as shown:
+                shown.warn(LintWarning(short=warning))
 
     async def _product(self, build: Build, image: BuiltImage) -> Product:
         is_cache = any(one.place.type == INLINE for one in self._cache_outputs)

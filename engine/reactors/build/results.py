@@ -17,6 +17,7 @@ from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.platform import Platform as ImagePlatform
 from engine.build.cache_format import CachedStep
+from engine.build.dockerfile.interface import LintWarning
 from engine.build.graph import Vertex, digest_of
 from engine.build.keys import Key
 from engine.build.operations import Platform
@@ -27,7 +28,7 @@ from engine.drivers.ports.registry import Credentials
 from engine.drivers.ports.repositories import Commit
 from engine.drivers.ports.storage import ImportedLayer
 from engine.errors import PortError
-from engine.reactors.build.progress import Output, Progress, Transferred, VertexShown
+from engine.reactors.build.progress import Output, Progress, Transferred, VertexShown, Warned
 from engine.reactors.images.holds import Hold
 from engine.reactors.images.transfers import first_failure
 
@@ -136,6 +137,9 @@ class Shown:
 
     def write(self, stream: int, data: bytes) -> None:
         self._progress.show(Output(vertex=self._digest, stream=stream, data=data, at=self._clock.now_ns()))
+
+    def warn(self, warning: LintWarning) -> None:
+        self._progress.show(Warned(vertex=self._digest, warning=warning))
 
     async def transfer(self, message: object) -> None:
         """Show one of Docker's messages about a layer of a pull or a push."""
