@@ -31,6 +31,7 @@ from engine.build.operations import (
     Network,
     Op,
     Operation,
+    Passthrough,
     Platform,
     Security,
     Sharing,
@@ -277,8 +278,6 @@ def _in_order(ops: Mapping[Digest, tuple[Op, bytes]], root: Digest) -> Iterator[
 
 def _checked(digest: Digest, op: Op, encoded: bytes) -> Vertex:
     operation = op.operation
-    if op.passthrough is not None:
-        raise Rejected(Reason.NOT_IMPLEMENTED, "passthrough operations are not supported")
     if operation is None:
         raise _invalid("invalid nil op")
     if len(op.inputs) > MOUNTS_MAX:
@@ -308,6 +307,10 @@ def _referred(operation: Operation, inputs: int) -> Iterator[int]:
             yield from (operation.lower.input, operation.upper.input)
         case Build():
             yield from (operation.builder, *(one.input for one in operation.inputs.values()))
+        case Passthrough():
+            if not operation.id or not 0 < len(operation.outputs) <= MOUNTS_MAX:
+                raise _invalid(f"invalid passthrough op: it needs an id and 1 to {MOUNTS_MAX} outputs")
+            yield from operation.outputs
         case Source():
             if not operation.identifier:
                 raise _invalid("source identifier can't be empty")
@@ -379,6 +382,8 @@ def _plain_name(graph: Graph, one: Vertex) -> str:
             name = f"diff {name}"
         case Build():
             name = "build"
+        case Passthrough():
+            name = f"passthrough {operation.id}"
     return name[:NAME_LENGTH_MAX]
 
 

@@ -309,7 +309,14 @@ class Build(msgspec.Struct, frozen=True):
     attributes: Mapping[str, str] = {}
 
 
-Operation = Exec | Source | File | Build | Merge | Diff
+class Passthrough(msgspec.Struct, frozen=True):
+    """Builds all of its inputs, and has some of them as its outputs. `outputs` are their indexes."""
+
+    id: str = ""
+    outputs: tuple[int, ...] = ()
+
+
+Operation = Exec | Source | File | Build | Merge | Diff | Passthrough
 
 
 class WorkerConstraints(msgspec.Struct, frozen=True):
@@ -326,10 +333,10 @@ class Op(msgspec.Struct, frozen=True):
     build: Build | None = None
     merge: Merge | None = None
     diff: Diff | None = None
-    passthrough: bytes | None = None
+    passthrough: Passthrough | None = None
     platform: Platform | None = None
     constraints: WorkerConstraints | None = None
 
     @property
     def operation(self) -> Operation | None:
-        return self.exec or self.source or self.file or self.build or self.merge or self.diff
+        return self.exec or self.source or self.file or self.build or self.merge or self.diff or self.passthrough

@@ -80,6 +80,7 @@ SUCCEEDING: Mapping[str, Output] = {
         "grep '/m tmpfs.*size=64k' /proc/mounts", mount(type=op.MountType.TMPFS, tmpfs=op.TmpfsOptions(size=64 << 10))
     ),
     "exec.validexitcode": check("exit 3", valid_exit_codes=(3,)),
+    "passthroughop": check("test -d /s", below=step(op.Passthrough("test", (1,)), BUSYBOX, FILES)),
     "file.base": check("test $(cat /f) = x", below=edited(mkfile=op.MakeFile(path="/f", mode=0o644, data=b"x"))),
     "file.rm.wildcard": check(
         'test "$(echo /s/*)" = "/s/c.md /s/d"', below=edited(rm=op.Remove(path="/s/*.txt", wildcard=True))

@@ -229,3 +229,7 @@ async def test_a_result_for_other_platforms_gets_a_warning(engine: Engine) -> No
 def test_platforms_are_compared_in_one_spelling(requested: str, built: str, warning: str) -> None:
     platforms = [op.Platform(architecture, "linux") for architecture in built.split()]
     assert platform_warning(requested, platforms, op.Platform("amd64", "linux"), is_by_platform=True) == warning
+
+
+async def test_an_input_that_is_not_passed_through_is_built_too(engine: Engine) -> None:
+    assert "exit code: 42" in await solve(engine, step(op.Passthrough("requires", (0,)), BUSYBOX, run("exit 42")))

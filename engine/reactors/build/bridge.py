@@ -80,7 +80,7 @@ GRAPH_CAPABILITIES = (
     "exporter.sourcedateepoch source.ocilayout source.buildop.llbfilename source.local.differ source.policy "
     "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "
     "source.git.checksum source.git.skipsubmodules source.git.mtime source.http.auth source.http.header "
-    "source.image.checksum "
+    "source.image.checksum passthroughop "
     "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3"
 ).split()
 """buildx drops a cache silently unless its type is named here. With `cache.s3` it passes on the engine's refusal.

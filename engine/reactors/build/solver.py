@@ -29,7 +29,7 @@ from engine.aggregates.values.ids import Digest
 from engine.build.cache_format import bases
 from engine.build.graph import Excerpt, Graph, Vertex
 from engine.build.keys import Ingredients, Key, recipe, settings
-from engine.build.operations import NONE, Exec, File, Source
+from engine.build.operations import NONE, Exec, File, Passthrough, Source
 from engine.build.operations import Build as Nested
 from engine.build.redaction import without_arguments
 from engine.drivers.ports.build_trees import BuildTrees, Tree, is_layer
@@ -237,6 +237,10 @@ class Solver:
                     result, is_found = await self._sources.fetch(visit.vertex, visit.build), False
                 case Nested() as operation:
                     result, is_found = await self._nested(visit, operation), False
+                case Passthrough(outputs=outputs):
+                    trees = await together(visit.tree, range(len(visit.inputs)))
+                    selected = tuple(() if index == NONE else trees[index] for index in outputs)
+                    result, is_found = Result(outputs=selected), False
                 case _:
                     result, is_found = await self._cached_or_run(replace(visit, shown=started))
         visit.build.progress.show(replace(started, completed_at=self._context.clock.now_ns(), cached=is_found))

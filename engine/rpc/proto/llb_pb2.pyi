@@ -989,6 +989,29 @@ class Build(_message.Message):
 Global___Build: _TypeAlias = Build  # noqa: Y015
 
 @_typing.final
+class Passthrough(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    @_builtins.property
+    def outputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        outputs: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "outputs", b"outputs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Passthrough: _TypeAlias = Passthrough  # noqa: Y015
+
+@_typing.final
 class WorkerConstraints(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1022,7 +1045,6 @@ class Op(_message.Message):
     PASSTHROUGH_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
     CONSTRAINTS_FIELD_NUMBER: _builtins.int
-    passthrough: _builtins.bytes
     @_builtins.property
     def inputs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Input]: ...
     @_builtins.property
@@ -1038,6 +1060,8 @@ class Op(_message.Message):
     @_builtins.property
     def diff(self) -> Global___Diff: ...
     @_builtins.property
+    def passthrough(self) -> Global___Passthrough: ...
+    @_builtins.property
     def platform(self) -> Global___Platform: ...
     @_builtins.property
     def constraints(self) -> Global___WorkerConstraints: ...
@@ -1051,21 +1075,16 @@ class Op(_message.Message):
         build: Global___Build | None = ...,
         merge: Global___Merge | None = ...,
         diff: Global___Diff | None = ...,
-        passthrough: _builtins.bytes | None = ...,
+        passthrough: Global___Passthrough | None = ...,
         platform: Global___Platform | None = ...,
         constraints: Global___WorkerConstraints | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_passthrough", b"_passthrough", "build", b"build", "constraints", b"constraints", "diff", b"diff", "exec", b"exec", "file", b"file", "kind", b"kind", "merge", b"merge", "passthrough", b"passthrough", "platform", b"platform", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["build", b"build", "constraints", b"constraints", "diff", b"diff", "exec", b"exec", "file", b"file", "kind", b"kind", "merge", b"merge", "passthrough", b"passthrough", "platform", b"platform", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_passthrough", b"_passthrough", "build", b"build", "constraints", b"constraints", "diff", b"diff", "exec", b"exec", "file", b"file", "inputs", b"inputs", "kind", b"kind", "merge", b"merge", "passthrough", b"passthrough", "platform", b"platform", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["build", b"build", "constraints", b"constraints", "diff", b"diff", "exec", b"exec", "file", b"file", "inputs", b"inputs", "kind", b"kind", "merge", b"merge", "passthrough", b"passthrough", "platform", b"platform", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__passthrough: _TypeAlias = _typing.Literal["passthrough"]  # noqa: Y015
-    _WhichOneofArgType__passthrough: _TypeAlias = _typing.Literal["_passthrough", b"_passthrough"]  # noqa: Y015
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["exec", "source", "file", "build", "merge", "diff"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["exec", "source", "file", "build", "merge", "diff", "passthrough"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__passthrough) -> _WhichOneofReturnType__passthrough | None: ...
-    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Op: _TypeAlias = Op  # noqa: Y015
