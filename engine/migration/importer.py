@@ -120,7 +120,9 @@ class _Import:
         )
         if copies := plain and not os.listdir(data) and not users.json():
             staged = data.with_name("importing")
-            shutil.rmtree(staged, ignore_errors=True)
+            if staged.exists():  # from an interrupted import
+                await self._launcher.run(TASKS["empty_directory"], {"directory": Bind(str(staged), writable=True)})
+                staged.rmdir()
             staged.mkdir()
             await self._copy(source, staged)
             staged.rename(data)

@@ -20,7 +20,7 @@ from tests.compat.conftest import clear
 from tests.compat.test_registry import registry_beside
 from tests.support import shelf_plugin
 from tests.support.engine import Engine, running_engine
-from tests.support.images import layer_of
+from tests.support.images import add, layer_of
 from tests.support.plugins import Stub
 from tests.support.registry import tool
 
@@ -271,6 +271,22 @@ def test_invalid_archives_of_plugins_leave_nothing(engine: Engine) -> None:
     for body in (b"noise" * 200, linked.getvalue(), *(layer_of({"config.json": c, "rootfs/a": b""}) for c in configs)):
         assert engine.request("POST", "/plugins/create?name=bad", body)[0] == 400
     assert engine.json("/plugins") == [] == os.listdir(engine.data_root / "plugins")
+
+
+def test_a_plugin_that_nests_directories_deeply_is_removed_without_leftovers(engine: Engine) -> None:
+    config = {
+        "interface": {"socket": "s.sock", "types": ["docker.volumedriver/1.0"]},
+        "entrypoint": ["/busybox", "mkdir", "-p", "/run/docker/plugins" + "/a" * 1500],
+    }
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as files:
+        add(files, "config.json", json.dumps(config).encode())
+        add(files, "rootfs/busybox", Path("/bin/busybox").read_bytes(), 0o755)
+    assert engine.request("POST", "/plugins/create?name=deep", archive.getvalue())[0] == 204
+    plugin_id = engine.json("/plugins/deep/json")["Id"]
+    engine.request("POST", "/plugins/deep/enable?timeout=3")
+    assert engine.request("DELETE", "/plugins/deep?force=1")[0] == 200
+    assert not Path(engine.exec_root, "plugins", plugin_id[:12]).exists()
 
 
 GPUS = """

@@ -80,7 +80,7 @@ class PluginService:
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep enabled plugins running. Raises ConfigError if the default log driver is unknown."""
-        await log_failure(self._sweep, "cannot remove the files of plugins")
+        await self._try_to_sweep()
         async with trio.open_nursery() as starting:
             for process in self._processes.values():
                 starting.start_soon(process.try_to_start)
@@ -218,7 +218,14 @@ class PluginService:
             self._unfinished.discard(tree)
             with trio.CancelScope(shield=True):
                 async with self._changing:  # Another change may have a key that no event names yet.
-                    await log_failure(self._sweep, "cannot remove the files of plugins")
+                    await self._try_to_sweep()
+
+    async def _try_to_sweep(self) -> None:
+        """Leftovers are never a reason to end the engine, least of all at each start. The next sweep tries again."""
+        try:
+            await log_failure(self._sweep, "cannot remove the files of plugins")
+        except Exception:
+            logger.exception("cannot remove the files of plugins")
 
     async def _sweep(self) -> None:
         """Remove files and keys that belong to no plugin."""

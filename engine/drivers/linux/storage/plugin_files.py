@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import gzip
 import hashlib
+import logging
 import math
 import os
 import select
@@ -32,6 +33,7 @@ from engine.drivers.plugins.sockets import pinned
 from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.errors import Fault, PortError
 
+logger = logging.getLogger("ishmael.plugins")
 MS_SHARED = 1 << 20
 CHUNK_BYTES = 1 << 20
 DRAIN_S, LOOK_AGAIN_S = 10.0, 0.02
@@ -111,7 +113,7 @@ class LinuxPluginFiles:
 
     async def prepare(self, folders: PluginFolders, *, propagates: bool) -> None:
         with as_port_error("enable plugin"):
-            await trio.to_thread.run_sync(shutil.rmtree, folders.sockets, True, limiter=self._limiter)
+            await self._delete(folders.sockets)
             for path in (folders.sockets, folders.pipes, folders.propagated):
                 os.makedirs(path, exist_ok=True)
             if propagates and os.path.realpath(folders.propagated) not in mount_points():
@@ -125,7 +127,20 @@ class LinuxPluginFiles:
         with as_port_error("disable plugin"):
             while (mounted := os.path.realpath(folders.propagated)) in mount_points():
                 kernel.umount(mounted, kernel.MNT_DETACH)
-            await trio.to_thread.run_sync(shutil.rmtree, os.path.dirname(folders.sockets), True, limiter=self._limiter)
+            await self._delete(os.path.dirname(folders.sockets))
+
+    async def _delete(self, directory: str) -> None:
+        """Delete a tree that a plugin has written to. It is not on the file system of the trash.
+
+        What cannot be deleted stays, so that a plugin cannot prevent its own removal.
+        """
+        if not os.path.isdir(directory):
+            return
+        try:
+            await self._workers.run("empty_directory", {"directory": Bind(directory, writable=True)})
+            os.rmdir(directory)
+        except (PortError, OSError) as error:
+            logger.warning("cannot delete %s: %s", directory, error)
 
     def metrics_listener(self) -> socket.socket:
         if self._metrics is None:

@@ -83,6 +83,7 @@ TASKS = {
         _task("copying_root:import_tree", WRITE_LAYERS),
         _task("probing:probe_overlay", WRITE_LAYERS),
         _task("sweeping:empty_trash", DELETE_TREES),
+        _task("sweeping:empty_directory", DELETE_TREES),
         _task("measuring:measure", READ_TREES, *_SPILLING),
     )
 }

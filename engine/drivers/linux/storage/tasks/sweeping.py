@@ -1,5 +1,5 @@
-"""Worker task: deletes the contents of the trash. In a separate process, because a layer has tens of thousands of
-files, and deleting them would slow the engine's event loop down."""
+"""Worker tasks that delete trees. In a separate process, because a layer has tens of thousands of files, and
+deleting them would slow the engine's event loop down."""
 
 from __future__ import annotations
 
@@ -17,7 +17,16 @@ def empty_trash(fields: dict[str, Any]) -> dict[str, Any]:
     """fields: trash. Returns gone: the number of deleted trees and files; deleted: inodes by region of the disk
     (inode_placement.py). What cannot be deleted (a mount, an immutable file) stays."""
     os.nice(_NICENESS)
-    fd = os.open(fields["trash"], os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    return _empty(fields["trash"])
+
+
+def empty_directory(fields: dict[str, Any]) -> dict[str, Any]:
+    """Like `empty_trash`, for a caller that waits. fields: directory."""
+    return _empty(fields["directory"])
+
+
+def _empty(directory: str) -> dict[str, Any]:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     gone = 0
     deletions = Deletions()
     with os.scandir(fd) as found:
