@@ -16,6 +16,7 @@ import trio
 
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts
+from engine.drivers.linux.runtime.supervisor import cgroups
 from engine.drivers.linux.runtime.supervisor.kernel import status_fields
 from engine.drivers.linux.runtime.survivors import describe_survivors
 from engine.drivers.ports.runtime import Sample
@@ -125,7 +126,7 @@ class LinuxMeter:
 def members(directory: str) -> tuple[int, ...]:
     """Return the pids in a cgroup and those below it, sorted."""
     found: set[int] = set()
-    for here, _, _ in os.walk(directory):
+    for here in cgroups.walk(directory):
         try:
             with open(here + "/cgroup.procs") as file:
                 found.update(int(line) for line in file)

@@ -16,9 +16,12 @@ from . import devices_bpf
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from .plans import GroupPlan
 
 LEFTOVER_ATTEMPTS, LEFTOVER_PAUSE_S = 50, 0.01
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 def make(group: GroupPlan) -> None:
@@ -119,7 +122,7 @@ def oom_kills(path: str) -> int:
     if name != "memory.oom_control" or not _has_subgroups(directory):
         return _oom_kills(path)
     # On v1, kills in cgroups that the container created are counted only there.
-    return sum(_oom_kills(here + "/" + name) for here, _, _ in os.walk(directory))
+    return sum(_oom_kills(here + "/" + name) for here in walk(directory))
 
 
 def is_spared(path: str) -> bool:
@@ -170,7 +173,7 @@ def _kill_members(group: GroupPlan) -> None:
 
 
 def _kill_listed(directory: str) -> None:
-    for here, _, _ in os.walk(directory):
+    for here in walk(directory):
         try:
             with open(here + "/cgroup.procs") as members:
                 pids = [int(line) for line in members]
@@ -213,7 +216,49 @@ def remove_tree(directory: str) -> None:
     except FileNotFoundError:
         return
     except OSError:
-        for here, names, _ in os.walk(directory, topdown=False):
-            for name in names:
-                os.rmdir(os.path.join(here, name))
-        os.rmdir(directory)
+        for here in walk(directory):
+            os.rmdir(here)
+
+
+def walk(directory: str) -> Iterator[str]:
+    """Yield the path of each cgroup below a directory, children first, and then the directory itself.
+
+    A container with writable cgroups can nest them deeper than recursion, paths and open descriptors allow. So only one
+    directory is open at a time, and a path is valid only until the next one is requested. Going up by `..` is safe,
+    because a cgroup cannot be moved to another parent.
+    """
+    try:
+        fd = os.open(directory, _DIRECTORY)
+    except OSError:
+        yield directory
+        return
+    try:
+        unvisited = [_subgroups(fd)]
+        while unvisited[-1] or len(unvisited) > 1:
+            if not unvisited[-1]:
+                unvisited.pop()
+                fd = _change_directory(fd, "..")
+                yield f"/proc/self/fd/{fd}/{unvisited[-1].pop()}"
+                continue
+            try:
+                fd = _change_directory(fd, unvisited[-1][-1])
+            except OSError:
+                unvisited[-1].pop()  # it was removed meanwhile
+            else:
+                unvisited.append(_subgroups(fd))
+    except OSError:
+        pass  # the rest was removed meanwhile
+    finally:
+        os.close(fd)
+    yield directory
+
+
+def _change_directory(fd: int, name: str) -> int:
+    following = os.open(name, _DIRECTORY, dir_fd=fd)
+    os.close(fd)
+    return following
+
+
+def _subgroups(fd: int) -> list[str]:
+    with os.scandir(fd) as entries:
+        return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
