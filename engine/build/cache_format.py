@@ -13,6 +13,7 @@ from typing import Annotated
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID
 from engine.build.graph import Vertex
 from engine.build.operations import NONE, Exec, File
@@ -22,6 +23,8 @@ CONFIG_TYPE = "application/vnd.buildkit.cacheconfig.v0"
 """Registries that check the types of configurations know this one for caches."""
 _DiffID = Annotated[DiffID, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 _Layers = Annotated[tuple[_DiffID, ...], msgspec.Meta(max_length=500)]
+_VALUES_MAX = 1_000_000
+"""A cache has some dozen values for each step of all stages and platforms."""
 
 
 class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -52,7 +55,7 @@ class CacheConfig(msgspec.Struct, frozen=True, kw_only=True):
 def parse_cache(body: bytes) -> CacheConfig:
     """Read the configuration of a cache or of an image; other builders' have no steps. Raises Rejected(INVALID)."""
     try:
-        return msgspec.json.decode(body, type=CacheConfig)
+        return bounded_json.decode_as(body, CacheConfig, _VALUES_MAX)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"the cache is damaged: {error}") from error
 

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import regexp
+from engine.aggregates.values import bounded_json, regexp
 from engine.aggregates.values.config import ContainerConfig
 from engine.aggregates.values.descriptor import (
     DOCKER_CONFIG,
@@ -41,6 +41,7 @@ from engine.aggregates.values.platform import Platform, fallbacks
 MANIFEST_BYTES_MAX = 4 << 20
 """Larger manifests are refused (distribution's own limit)."""
 
+HISTORY_MAX = 50_000
 INT64_MAX = 2**63 - 1
 
 ATTESTATION_OF = "vnd.docker.reference.digest"
@@ -191,6 +192,8 @@ def parse_image_config(body: bytes) -> ImageConfig:
         raise Rejected(Reason.INVALID, "invalid image configuration: no rootfs or os in it")
     diff_ids = tuple(DiffID(_digest(item)) for item in _list(rootfs, "diff_ids"))
     history = document.get("history") or []
+    if isinstance(history, list) and len(history) > HISTORY_MAX:
+        raise Rejected(Reason.INVALID, f"invalid image configuration: its history has more than {HISTORY_MAX} entries")
     try:
         return ImageConfig(
             architecture=_text(document, "architecture"),
@@ -262,7 +265,7 @@ def _without_nulls(raw: Mapping[str, object]) -> dict[str, object]:
 
 def _json_object(body: bytes, what: str) -> dict[str, Any]:
     try:
-        document = msgspec.json.decode(body)
+        document = bounded_json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"invalid {what}: {error}") from error
     if not isinstance(document, dict):

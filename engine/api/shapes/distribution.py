@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.descriptor import Descriptor
 
 
@@ -41,7 +42,7 @@ def index_platforms(body: bytes) -> list[Platform]:
 def config_platforms(body: bytes) -> list[Platform]:
     """Return the platform in an image's configuration; an empty list if it has none."""
     try:
-        said = msgspec.json.decode(body, type=Platform)
+        said = bounded_json.decode_as(body, Platform)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return []  # not an image: the configuration of an artifact can be anything
     return [_complete(said)] if said.os or said.architecture else []

@@ -14,6 +14,7 @@ import httpx
 import msgspec
 import trio
 
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.descriptor import INDEXES, MANIFESTS, SCHEMA1, Descriptor, descriptor_of
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.manifest import MANIFEST_BYTES_MAX
@@ -115,9 +116,11 @@ class RegistryClient:
             response, body = await self._read(ask, bytes_left)
             bytes_left -= len(body)
             try:
-                found += msgspec.convert(msgspec.json.decode(body).get("tags") or [], type=list[str])
+                found += msgspec.convert(bounded_json.decode(body).get("tags") or [], type=list[str])
             except (*UNREADABLE, AttributeError) as error:
                 raise PortError("list tags", f"the registry's list of tags makes no sense: {error}") from error
+            if len(found) > bounded_json.VALUES_MAX:
+                raise PortError("list tags", f"the repository has more than {bounded_json.VALUES_MAX} tags")
             following = response.links.get("next", {}).get("url")
             if not following:
                 break

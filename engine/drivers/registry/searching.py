@@ -9,6 +9,7 @@ from __future__ import annotations
 import httpx
 import msgspec
 
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.reference import DEFAULT_DOMAIN, LEGACY_DEFAULT_DOMAIN
 from engine.drivers.ports.registry import Credentials, SearchResult
 from engine.drivers.registry.auth import challenges
@@ -71,6 +72,6 @@ async def _ask(
     if response.status_code != 200:
         raise PortError("search", f"unexpected status code {response.status_code}")
     try:
-        return msgspec.json.decode(body, type=_Answer).results or ()
+        return bounded_json.decode_as(body, _Answer).results or ()
     except UNREADABLE as error:
         raise PortError("search", f"error decoding registry search results: {error}") from error

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID
 from engine.aggregates.values.rfc3339 import NS, fixed_time_of
 from engine.build.cache_format import FIELD
@@ -62,7 +63,7 @@ def with_layers(
 
 def _decoded(config: bytes) -> dict[str, Any]:
     try:
-        msgspec.json.decode(config, type=_Dated)
+        bounded_json.decode_as(config, _Dated)
         return dict(msgspec.json.decode(config))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"invalid image configuration: {error}") from error

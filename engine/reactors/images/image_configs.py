@@ -8,15 +8,17 @@ the content.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Generic, Protocol, TypeVar
 
 from engine.aggregates.image import ImageState
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.manifest import ImageConfig, index_entries, parse_image_config
 from engine.errors import Fault, PortError
 
-CACHED_MAX = 256
+CACHED_MAX, CACHED_BYTES_MAX = 256, 32 << 20
+_BYTES_PER_VALUE = 128
 
 
 class Blobs(Protocol):
@@ -33,35 +35,43 @@ class ImageConfigs:
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
-        self._configs: OrderedDict[str, ImageConfig] = OrderedDict()
-        self._indexes: OrderedDict[str, Sequence[Mapping[str, Any]]] = OrderedDict()
+        self._configs = _DocumentCache(parse_image_config)
+        self._indexes = _DocumentCache(index_entries)
 
     async def of(self, state: ImageState) -> ImageConfig:
         """Return the configuration of an image. Raises PortError if its blob cannot be read."""
-        known = _used(self._configs, state.image_id)
+        known = self._configs.get(state.image_id)
         if known is not None:
             return known
         if state.config is None:
             raise PortError("image configuration", f"No such image: {state.image_id}", fault=Fault.NOT_FOUND)
-        config = parse_image_config(await self._blobs.read(state.config.digest))
-        return _kept(self._configs, state.image_id, config)
+        return self._configs.add(state.image_id, await self._blobs.read(state.config.digest))
 
     async def entries(self, index: Digest) -> Sequence[Mapping[str, Any]]:
         """Return the descriptors of an index, unchanged. Raises PortError if its blob cannot be read."""
-        known = _used(self._indexes, index)
+        known = self._indexes.get(index)
         if known is not None:
             return known
-        return _kept(self._indexes, index, index_entries(await self._blobs.read(index)))
+        return self._indexes.add(index, await self._blobs.read(index))
 
 
-def _used(cache: OrderedDict[str, Parsed], key: str) -> Parsed | None:
-    if key in cache:
-        cache.move_to_end(key)
-    return cache.get(key)
+class _DocumentCache(Generic[Parsed]):
+    """The most recently used documents, limited by their number and their estimated memory. The newest always stays."""
 
+    def __init__(self, parse: Callable[[bytes], Parsed]) -> None:
+        self._parse = parse
+        self._documents: OrderedDict[str, Parsed] = OrderedDict()
+        self._sizes: dict[str, int] = {}
 
-def _kept(cache: OrderedDict[str, Parsed], key: str, value: Parsed) -> Parsed:
-    cache[key] = value
-    while len(cache) > CACHED_MAX:
-        cache.popitem(last=False)
-    return value
+    def get(self, key: str) -> Parsed | None:
+        if key in self._documents:
+            self._documents.move_to_end(key)
+        return self._documents.get(key)
+
+    def add(self, key: str, body: bytes) -> Parsed:
+        document = self._documents[key] = self._parse(body)
+        self._sizes[key] = len(body) + _BYTES_PER_VALUE * bounded_json.count_values(body)
+        while len(self._sizes) > CACHED_MAX or (len(self._sizes) > 1 and sum(self._sizes.values()) > CACHED_BYTES_MAX):
+            oldest, _ = self._documents.popitem(last=False)
+            del self._sizes[oldest]
+        return document

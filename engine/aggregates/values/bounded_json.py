@@ -1,0 +1,36 @@
+"""Decodes JSON from images and registries, with a limit on the number of values. Pure.
+
+A limit on bytes is not enough: `{},` has three bytes, and takes a hundred once it is decoded.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+
+T = TypeVar("T")
+
+VALUES_MAX = 250_000
+"""Real documents have a few thousand. An image that exposes every port of every protocol has 200,000."""
+
+
+def count_values(body: bytes) -> int:
+    """Return an upper bound of the number of values, without decoding. Punctuation in strings counts too."""
+    return 1 + body.count(b",") + body.count(b"[") + body.count(b"{") - body.count(b"{}")
+
+
+def decode(body: bytes) -> Any:
+    """Decode a document to plain values. Raises as `decode_as`."""
+    return decode_as(body, object)
+
+
+def decode_as(body: bytes, kind: type[T], values_max: int = VALUES_MAX) -> T:
+    """Decode a document to a type.
+
+    Raises:
+        msgspec.DecodeError: It has too many values. Other errors are those of `msgspec.json.decode`.
+    """
+    if count_values(body) > values_max:
+        raise msgspec.DecodeError(f"the document has more than {values_max} values")
+    return msgspec.json.decode(body, type=kind)
