@@ -69,3 +69,24 @@ def test_malformed_patterns_are_refused(pattern: str) -> None:
 
 def test_no_pattern_takes_for_ever() -> None:
     assert not Matcher(["a*" * 200 + "b"]).covers("a" * 5_000)
+
+
+@pytest.mark.parametrize(
+    "patterns",
+    [["?" * 600 + str(number) for number in range(3000)], ["a"] * 20_001, ["a" * 60_000] * 40],
+    ids=["long wildcards", "many", "long"],
+)
+def test_a_list_of_patterns_has_a_budget(patterns: list[str]) -> None:
+    with pytest.raises(Rejected, match=r"too many|more than"):
+        Matcher(patterns)
+
+
+def test_a_file_with_too_many_patterns_is_refused() -> None:
+    with pytest.raises(Rejected, match="more than 20000 patterns"):
+        parse_ignore_file(b"a?\n" * 150_000)
+
+
+def test_a_long_generated_list_works_and_hints_about_it_end() -> None:
+    matcher = Matcher([f"src/{number}.c" for number in range(10_000)] + [f"**/*.x{number}" for number in range(1000)])
+    hints = [matcher.is_known_to_cover("a/b.x7") for _ in range(100)]
+    assert (hints[0], hints[-1], matcher.covers("a/b.x7")) == (True, False, True)

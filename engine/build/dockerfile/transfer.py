@@ -257,9 +257,9 @@ def _report_ignored(context: Applying, instruction: Transfer, source: str) -> No
     if context.command.sources or matcher.has_exceptions or not matcher.patterns:
         return
     path = clean(source)
-    if path in (".", "/") and not any(pattern.text in ("*", "**", "**/*") for pattern in matcher.patterns):
+    if not matcher.is_known_to_cover(path):
         return
-    if matcher.covers(path):
+    if path not in (".", "/") or any(pattern.text in ("*", "**", "**/*") for pattern in matcher.patterns):
         what = "Add" if instruction.is_add else "Copy"
         context.linter.report(lint.COPY_IGNORED_FILE, context.ranges, what, quoted(path))
 

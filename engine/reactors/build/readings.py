@@ -7,6 +7,7 @@ from collections import OrderedDict
 import msgspec
 import trio
 
+from engine.aggregates.decider import Rejected
 from engine.aggregates.values.ids import Digest
 from engine.build.graph import digest_of
 from engine.build.ignore import Matcher
@@ -63,6 +64,11 @@ class Readings:
 
 
 def _is_excluded(path: str, pin: Pin) -> bool:
-    """Runs in a thread, because the client may have sent any number of patterns."""
+    """Runs in a thread, because the client may have sent thousands of patterns."""
     source = pin.vertex.operation
-    return isinstance(source, Source) and Matcher(listed(source, "local.excludepatterns")).covers(path.strip("/"))
+    if not isinstance(source, Source):
+        return False
+    try:
+        return Matcher(listed(source, "local.excludepatterns")).is_known_to_cover(path.strip("/"))
+    except Rejected:
+        return False  # The client has applied them, and its limits may be higher.

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from engine.aggregates.build import ChangedFiles
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.reference import DEFAULT_DOMAIN, Reference
 from engine.build.graph import Vertex
 from engine.build.operations import Source
@@ -394,6 +395,6 @@ def listed(source: Source, name: str) -> tuple[str, ...]:
     """Return an attribute that is a JSON list."""
     text = source.attributes.get(name, "")
     try:
-        return msgspec.json.decode(text, type=tuple[str, ...] | None) or () if text else ()
+        return () if text in ("", "null") else bounded_json.decode_as(text.encode(), tuple[str, ...])
     except msgspec.MsgspecError as error:
         raise Rejected(Reason.INVALID, f"invalid {name}: {error}") from error
