@@ -109,7 +109,7 @@ class Loads:
         hold: Hold,
         transfer: Transfer,
     ) -> tuple[ImageID, ...]:
-        arrived = [
+        arrived = (  # Lazily, so that other tasks run between the names of two images.
             Arrived(
                 config=image.config,
                 layers=image.layers,
@@ -119,7 +119,7 @@ class Loads:
                 attestations=image.attestations,
             )
             for image in loaded
-        ]
+        )
         names: set[str] = set()
         images = []
         for image in arrived:

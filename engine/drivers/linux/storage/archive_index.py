@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.descriptor import DOCKER_CONFIG, INDEXES, Descriptor
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.aggregates.values.manifest import (
@@ -35,6 +36,8 @@ _ENTRIES_MAX = 1024
 _WORK, _WORK_PER_MEMBER, _WORK_PER_STEP = 32 << 20, 32 << 10, 1 << 10
 """In bytes of JSON. Documents can name each other any number of times, so the work on them has a limit."""
 _ATTESTATIONS_MAX = 128
+_NAMES_PER_IMAGE_MAX, _NAMES_MAX = 4096, 50_000
+"""A name counts once for each image that gets it."""
 _NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
 _LAYER_KINDS = {"1f8b": ".gzip", "28b52ffd": ".zstd"}
@@ -116,6 +119,7 @@ def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[F
         return named
     images = _layout_images(archive, archive.read(layout), platforms)
     references = {image.config.digest: image.references for image in named}
+    _check_names([len(image.references) + len(references.get(image.config.digest, ())) for image in images])
     return tuple(
         msgspec.structs.replace(
             image, references=tuple(dict.fromkeys((*image.references, *references.get(image.config.digest, ()))))
@@ -221,15 +225,29 @@ def _image_by_manifest(
 
 def _docker_images(archive: Archive, body: bytes) -> tuple[FoundImage, ...]:
     try:
-        entries = msgspec.json.decode(body, type=list[dict[str, object]])
+        entries = bounded_json.decode_as(body, list[dict[str, object]])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise _invalid(f"invalid manifest.json: {error}") from error
+    _check_names([len(_list(entry, "RepoTags")) for entry in entries])
     return tuple(_docker_image(archive, entry) for entry in entries)
+
+
+def _check_names(counts: Sequence[int]) -> None:
+    """counts: the number of names of each image."""
+    if max(counts, default=0) > _NAMES_PER_IMAGE_MAX or sum(counts) > _NAMES_MAX:
+        raise _invalid(f"invalid archive: more than {_NAMES_PER_IMAGE_MAX} names for an image, or {_NAMES_MAX} in all")
+
+
+def _list(entry: dict[str, Any], field: str) -> list[str]:
+    try:
+        return msgspec.convert(entry.get(field) or [], list[str])
+    except msgspec.ValidationError as error:
+        raise _invalid(f"invalid manifest.json: {field}: {error}") from error
 
 
 def _docker_image(archive: Archive, entry: dict[str, Any]) -> FoundImage:
     config = _named(archive, entry.get("Config"))
-    layers = [_named(archive, path) for path in entry.get("Layers") or ()]
+    layers = [_named(archive, path) for path in _list(entry, "Layers")]
     diff_ids = _diff_ids(archive, config["digest"])
     if len(diff_ids) != len(layers):
         raise _invalid(f"invalid manifest, layers length mismatch: expected {len(diff_ids)}, got {len(layers)}")
@@ -239,7 +257,7 @@ def _docker_image(archive: Archive, entry: dict[str, Any]) -> FoundImage:
             FoundLayer(diff_id=diff_id, blob=_layer_descriptor(layer))
             for diff_id, layer in zip(diff_ids, layers, strict=True)
         ),
-        references=tuple(str(parse_reference(text).with_default_tag()) for text in entry.get("RepoTags") or () if text),
+        references=tuple(str(parse_reference(text).with_default_tag()) for text in _list(entry, "RepoTags") if text),
     )
 
 
