@@ -8,11 +8,13 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.config import ContainerConfig, HealthConfig
+from engine.aggregates.values.ports import check_image_ranges
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return the effective configuration; `env` must be set in both. Raises Rejected(INVALID) if there is no
     command."""
+    check_image_ranges(image.exposed_ports or ())
     merged = inherit(user, image)
     if not merged.entrypoint and not merged.cmd:
         raise Rejected(Reason.INVALID, "no command specified")

@@ -19,6 +19,8 @@ from engine.aggregates.values.endpoints import PortRequest
 PROTOCOLS = ("tcp", "udp", "sctp")
 ANY_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - what an empty HostIp means
 _PORT_MAX = 65535
+IMAGE_RANGE_PORTS_MAX = 65_536
+"""Builders and clients count ranges out, so only handwritten configurations have any."""
 
 
 class PortRange(msgspec.Struct, frozen=True, kw_only=True, order=True):
@@ -83,6 +85,17 @@ def exposed_ports(exposed: Iterable[str]) -> tuple[str, ...]:
     return tuple(f"{number}/{protocol}" for number, protocol in sorted(ports))
 
 
+def check_image_ranges(exposed: Iterable[str]) -> None:
+    """Limit the ports that an image exposes by ranges, because a container gets an entry for each of them.
+
+    Raises:
+        Rejected: A range is invalid, or there are too many ports in them.
+    """
+    ranges = (parse_port_range(text) for text in exposed if "-" in text)
+    if sum(ports.last - ports.first + 1 for ports in ranges) > IMAGE_RANGE_PORTS_MAX:
+        raise Rejected(Reason.INVALID, f"the image exposes ranges of more than {IMAGE_RANGE_PORTS_MAX} ports")
+
+
 def validate_port_bindings(bindings: Mapping[str, Sequence[PortBinding] | None]) -> None:
     """Check PortBindings as `create` does. Raises Rejected(INVALID)."""
     for text, hosts in bindings.items():
@@ -123,12 +136,11 @@ def port_requests(
     addresses make two requests, which get the same host port. Raises Rejected(INVALID).
     """
     validate_port_bindings(bindings)
-    exposed = exposed_ports(exposed)
     wanted: dict[PortRange, list[PortBinding]] = {}
     for text, hosts in bindings.items():
         wanted.setdefault(parse_port(text), []).extend(hosts or ())
     if publish_all:
-        for text in (*exposed, *bindings):
+        for text in (*exposed_ports(exposed), *bindings):
             hosts_of = wanted.setdefault(parse_port(text), [])
             if not hosts_of:
                 hosts_of.append(PortBinding())

@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from engine.aggregates.container.merge import merge
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values import ports
-from engine.aggregates.values.config import PortBinding
+from engine.aggregates.values.config import ContainerConfig, PortBinding
 from engine.aggregates.values.endpoints import PortRequest
 from engine.aggregates.values.ports import PortRange
 
@@ -119,3 +120,11 @@ def test_wrong_bindings_are_refused_at_create(bindings: dict[str, list[PortBindi
         ports.port_requests([], bindings)
     assert words in refused.value.message
     assert refused.value.reason is Reason.INVALID
+
+
+def test_the_ranges_of_an_image_are_limited_but_not_the_ports_of_a_request() -> None:
+    everything = ContainerConfig(cmd=("true",), exposed_ports={"1-65535/tcp": {}, "1-65535/udp": {}})
+    one_protocol = ContainerConfig(exposed_ports={"1-65535/sctp": {}, "53/udp": {}})
+    assert len(merge(everything, one_protocol).exposed_ports or ()) == 4
+    with pytest.raises(Rejected, match="ranges of more than 65536 ports"):
+        merge(one_protocol, everything)
