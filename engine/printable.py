@@ -16,6 +16,8 @@ from engine.aggregates.values import regexp
 
 _SECRET_KEY = regexp.compile(r"(?i)token|secret|passw|credential|api.?key")
 _USER_PART = regexp.compile(r'(?:(?P<scheme>\w[\w+.-]*://)\S*|^(?:[^\s\[{"]\S*)?)@')
+_URL_USER = regexp.compile(r"://([^/@\s]+)@")
+_URL_QUERY = regexp.compile(r'(://[^\s?"]*\?)[^\s"#]*[^\s"#:,\')]')
 
 
 def printable(text: str) -> str:
@@ -45,6 +47,16 @@ def without_password(url: str) -> str:
     return _USER_PART.sub(lambda match: f"{match['scheme']}xxxxx:xxxxx@", url)
 
 
+def without_credentials(text: str) -> str:
+    """Hide user and password of all URLs in a text."""
+    return _URL_USER.sub(lambda user: "://xxxxx:xxxxx@" if ":" in user[1] else "://xxxxx@", text)
+
+
+def without_url_secrets(text: str) -> str:
+    """Hide user, password and query of all URLs in a text. Tokens and signatures have too many names for a list."""
+    return _URL_QUERY.sub(lambda url: f"{url[1]}xxxxx", without_credentials(text))
+
+
 def is_secret(key: str) -> bool:
     """Whether an option with this name has a secret value (`splunk-token`)."""
     return _SECRET_KEY.search(key) is not None
@@ -54,11 +66,11 @@ class LineFormatter(logging.Formatter):
     """One line per record, as dockerd's: a message cannot end its quotes or its line. Tracebacks follow, indented."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the name is the standard library's
-        message = printable(record.message).replace('"', '\\"')
+        message = printable(without_url_secrets(record.message)).replace('"', '\\"')
         return f'time="{_time(record)}" level={record.levelname.lower()} msg="{message}" logger={record.name}'
 
     def formatException(self, exc_info: Any) -> str:  # noqa: N802 - the name is the standard library's
-        text = super().formatException(exc_info)
+        text = without_url_secrets(super().formatException(exc_info))
         return "\n".join(f"  {printable(line)}" for line in text.split("\n"))
 
 
@@ -66,9 +78,10 @@ class JsonFormatter(logging.Formatter):
     """One JSON object per record, with dockerd's names."""
 
     def format(self, record: logging.LogRecord) -> str:
-        said = {"level": record.levelname.lower(), "logger": record.name, "msg": record.getMessage()}
+        message = without_url_secrets(record.getMessage())
+        said = {"level": record.levelname.lower(), "logger": record.name, "msg": message}
         if record.exc_info:
-            said["error"] = self.formatException(record.exc_info)
+            said["error"] = without_url_secrets(self.formatException(record.exc_info))
         return json.dumps({**said, "time": _time(record)})
 
 

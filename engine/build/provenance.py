@@ -20,7 +20,8 @@ from engine.build.graph import Graph, Vertex
 from engine.build.manifests import Attestation, Json, digest_set, package_url, present
 from engine.build.operations import Exec, FileAction, Network, Platform, SecretOptions, SecretVariable, Source, User
 from engine.build.outputs import flag, invalid, one_of
-from engine.build.redaction import ARGUMENT, without_credentials
+from engine.build.redaction import ARGUMENT
+from engine.printable import without_credentials
 
 _TYPE_V02 = "https://mobyproject.org/buildkit@v1"
 _TYPE_V1 = "https://github.com/moby/buildkit/blob/master/docs/attestations/slsa-definitions.md"

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from engine.aggregates.values import regexp
+from engine.printable import without_url_secrets
 
 ARGUMENT = "build-arg:"
 _PRIVATE = (ARGUMENT, "context:", "label:", "input-metadata:", "cache-imports")
-_USER = regexp.compile(r"://([^/@\s]+)@")
 _BLANK = "\ud800"
 """No text in UTF-8 has it."""
 _NAME_LENGTH_MAX = 64
@@ -16,14 +15,9 @@ _SECRET_LENGTH_MIN = 8
 """Shorter values (`1`, `dev`) occur in texts by chance."""
 
 
-def without_credentials(text: str) -> str:
-    """Hide user and password of all URLs in a text."""
-    return _USER.sub(lambda user: "://xxxxx:xxxxx@" if ":" in user[1] else "://xxxxx@", text)
-
-
 def without_values(options: Mapping[str, str]) -> dict[str, str]:
     """Return a frontend's options with only the names of arguments, labels, contexts and caches."""
-    return {name: "" if name.startswith(_PRIVATE) else without_credentials(value) for name, value in options.items()}
+    return {name: "" if name.startswith(_PRIVATE) else without_url_secrets(value) for name, value in options.items()}
 
 
 def without_arguments(text: str, options: Mapping[str, str]) -> str:
@@ -46,4 +40,4 @@ def without_arguments(text: str, options: Mapping[str, str]) -> str:
     for start, value in sorted(occurrences):
         pieces += (text[position:start], names[value])
         position = start + len(value)
-    return without_credentials("".join(pieces) + text[position:])
+    return without_url_secrets("".join(pieces) + text[position:])

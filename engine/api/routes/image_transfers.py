@@ -15,6 +15,7 @@ from engine.api.params import Query, cause_of, forgiven_credentials
 from engine.errors import PortError
 from engine.planning.image_references import pull_reference, push_reference, tag_reference
 from engine.planning.image_requests import ImportRequest, LoadRequest, PullRequest, PushRequest
+from engine.printable import without_url_secrets
 
 TAR = "application/x-tar"
 _ESCAPED_HOST = regexp.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
@@ -100,7 +101,7 @@ async def _import(context: ApiContext, query: Query, platform: Platform | None) 
     wanted = ImportRequest(
         platform=platform or context.images.host_platform,
         reference=reference,
-        message=query.text("message") or f"Imported from {source}",
+        message=query.text("message") or f"Imported from {_shown_source(source)}",
         changes=tuple(query.all("changes")),
         url="" if source == "-" else url,
     )
@@ -109,6 +110,11 @@ async def _import(context: ApiContext, query: Query, platform: Platform | None) 
         await emit({"status": await context.images.import_image(body, wanted, emit, cause)})
 
     return await progress_stream(produce)
+
+
+def _shown_source(source: str) -> str:
+    """Hide the secrets of a URL, whose scheme is optional. The comment is pushed with the image."""
+    return without_url_secrets(source) if "://" in source else without_url_secrets(f"://{source}").removeprefix("://")
 
 
 def _platforms() -> tuple[Platform, ...]:

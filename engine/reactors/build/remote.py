@@ -18,12 +18,12 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.rfc3339 import NS
 from engine.build.graph import Vertex, digest_of
 from engine.build.operations import NONE, Copy, FileAction, Source
-from engine.build.redaction import without_credentials
 from engine.drivers.ports.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.ports.registry import Registry, WebContent, WebRequest, WebStatusError
 from engine.drivers.ports.repositories import Checkout, Repositories, Repository
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
+from engine.printable import without_credentials
 from engine.reactors.build.kept_sources import KeptSource
 from engine.reactors.build.results import Build, Pin, Result
 from engine.reactors.build.sessions import Sessions

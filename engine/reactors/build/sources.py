@@ -23,11 +23,11 @@ from engine.build.graph import vertex as make_vertex
 from engine.build.keys import source_ingredients
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.build.operations import Platform as WirePlatform
-from engine.build.redaction import without_credentials
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
 from engine.errors import Fault, PortError
 from engine.planning.image_requests import PullRequest
+from engine.printable import without_credentials
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.policy_sessions import allowed_source, check_meta_request, remote_meta
 from engine.reactors.build.remote import RemoteSources

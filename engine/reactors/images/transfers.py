@@ -16,6 +16,7 @@ from engine.aggregates.decider import Cause, Rejected
 from engine.aggregates.transfer import CANCELLED, BeginTransfer, LeaseContent, ReportTransferFailed
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.errors import Fault, PortError
+from engine.printable import without_url_secrets
 from engine.reactors.base import ReactorContext
 from engine.reactors.images.holds import Holds
 from engine.reactors.images.leases import superseded
@@ -56,7 +57,7 @@ async def recorded_transfer(
         yield Transfer(context, transfer_id, own)
     except BaseException as error:
         failure = first_failure(error)
-        words = CANCELLED if isinstance(failure, trio.Cancelled) else str(failure)
+        words = CANCELLED if isinstance(failure, trio.Cancelled) else without_url_secrets(str(failure))
         with trio.CancelScope(shield=True):
             full = isinstance(failure, PortError) and failure.fault is Fault.DISK_FULL
             kept_until = 0 if full or not kept else context.clock.now_ns() + LEASE_KEPT_NS
