@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.git import LinuxRepositories
+from engine.drivers.linux.git import LinuxRepositories, _host_trees
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.ports.repositories import Checkout, Commit, Repository
 from engine.errors import PortError
@@ -154,3 +154,14 @@ async def test_a_plain_server_has_submodules_in_either_hash(
         target.mkdir()
         commit = await check_out(Repository(url=f"{url}/outer/.git"), Checkout(reference=reference), str(target))
         assert (commit.id, commit.tag_id, (target / "inner/f").read_text()) == (head, tag_id, "inner")
+
+
+def test_a_program_in_a_home_directory_does_not_bring_its_owners_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/ssh").touch(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    sources = [tree.source for tree in _host_trees()]
+    assert str(tmp_path / "bin") in sources
+    assert not any((tmp_path / "share/ishmael").is_relative_to(source) for source in sources)

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 
 import msgspec
 
-from engine.drivers.linux.sandbox.launcher import Launcher, Task
+from engine.drivers.linux.sandbox.launcher import Launcher, Task, checked
 from engine.drivers.linux.sandbox.policy import FILE_CALLS, PROGRAM_CALLS, TREE_CALLS, Policy
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
 from engine.drivers.ports.repositories import Checkout, Commit, Repository
@@ -32,6 +32,8 @@ _WITH_AGENT = msgspec.structs.replace(POLICY, socket_families=(*POLICY.socket_fa
 _FUNCTION = "engine.drivers.linux.storage.tasks.git:check_out"
 _PROXIES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
 _PROGRAM_DIRECTORIES = ("/bin", "/lib", "/lib64", "/nix/store", "/usr")
+_BESIDE_PROGRAMS = ("lib", "libexec", "share/git-core", "ssl/cacert.pem", "ssl/certs")
+"""In the prefix of a program that is installed elsewhere. In ~/.local, `share` has all of a user's data."""
 _SETTINGS = """
     /etc/alternatives /etc/ca-certificates /etc/crypto-policies /etc/gai.conf /etc/gnutls /etc/host.conf /etc/hosts
     /etc/ld.so.cache /etc/nsswitch.conf /etc/passwd /etc/pki/ca-trust /etc/pki/tls/cert.pem /etc/pki/tls/certs
@@ -64,7 +66,7 @@ class LinuxRepositories:
                 "environment": {name: os.environ[name] for name in variables if name in os.environ},
             }
             task = Task(_FUNCTION, _WITH_AGENT if agent else POLICY)
-            return msgspec.convert(await self._launcher.run(task, fields, trees=_host_trees()), Commit)
+            return checked(await self._launcher.run(task, fields, trees=_host_trees()), Commit)
 
 
 def _host_trees() -> list[Bind]:
@@ -77,7 +79,7 @@ def _host_trees() -> list[Bind]:
         for path in (Path(program), Path(program).resolve()):
             if not any(map(path.is_relative_to, _PROGRAM_DIRECTORIES)):  # It has a prefix of its own.
                 programs.add(str(path.parent))
-                programs.update(str(path.parent.parent / name) for name in ("lib", "libexec", "share", "ssl"))
+                programs.update(str(path.parent.parent / name) for name in _BESIDE_PROGRAMS)
     return [
         *(Bind(path, target=path, optional=True, executable=True) for path in sorted(programs)),
         *(Bind(path, target=path, optional=True) for path in _SETTINGS),

@@ -12,7 +12,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.drivers.linux.runtime.users import REST_NS, LinuxIdentities
+from engine.drivers.linux.runtime.users import MIN_FILE_AGE_NS, LinuxIdentities
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.ports.runtime import RootFilesystem
 from engine.errors import PortError
@@ -45,7 +45,7 @@ async def test_a_user_is_read_again_only_when_the_files_have_changed(port: Runti
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
     write_passwd(pid, 22)  # with the same size, and perhaps within the same clock tick
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 22
-    await trio.sleep(1.1 * REST_NS / 1e9)
+    await trio.sleep(1.1 * MIN_FILE_AGE_NS / 1e9)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 22
     with exhausted(limiter):  # no worker can start now
         assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).home == "/home/22"
@@ -66,7 +66,7 @@ async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, t
     mount = {"destination": "/etc/passwd", "type": "bind", "source": str(passwd), "options": ["rbind", "ro"]}
     launch = replace(launch, spec={**launch.spec, "mounts": [*launch.spec["mounts"], mount]})
     pid = await port.runtime.start(launch)
-    await trio.sleep(1.1 * REST_NS / 1e9)
+    await trio.sleep(1.1 * MIN_FILE_AGE_NS / 1e9)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
     with exhausted(limiter):
         with trio.move_on_after(0.1) as waiting:

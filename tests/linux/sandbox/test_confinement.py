@@ -199,6 +199,11 @@ async def test_a_worker_that_reports_a_result_and_goes_on_is_dead_when_its_calle
     assert not workers_below(keeper)
 
 
+async def test_a_worker_that_closes_its_reports_does_not_hold_its_request(launcher: Launcher) -> None:
+    with pytest.raises(PortError, match="ended with status"):
+        await run_code(launcher, "os.close(1); os.close(2); time.sleep(999)")
+
+
 async def test_a_killed_fork_server_fails_its_tasks_and_is_replaced(launcher: Launcher) -> None:
     others = children()
     code = "os.write(2, b'{\"ready\": 1}\\n'); os.read(0, 1)"

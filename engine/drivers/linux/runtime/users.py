@@ -12,14 +12,16 @@ import stat
 import time
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
 
+from engine.drivers.linux import user_paths
 from engine.drivers.linux.runtime.supervisor import kernel
-from engine.drivers.linux.sandbox.launcher import Launcher, Task
+from engine.drivers.linux.sandbox.launcher import Launcher, Task, checked
 from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
 from engine.drivers.linux.storage.overlay_view import is_opaque, is_whiteout
 from engine.drivers.linux.storage.workers import ENTER_CONTAINER, READ_TREES
@@ -30,7 +32,7 @@ from engine.oci.spec import Identity
 LOOK_UP = Task("engine.drivers.linux.storage.tasks.users:look_up_user", READ_TREES)
 _LOOK_UP_IN_RUNNING = replace(LOOK_UP, enter=ENTER_CONTAINER)
 CACHE_ENTRIES_MAX = 256
-REST_NS = 1_000_000_000
+MIN_FILE_AGE_NS = 1_000_000_000
 """After this time, another change of a file would have a different time."""
 TIMEOUT_S = 60.0
 """A container can put its files on a file system that never answers."""
@@ -57,6 +59,15 @@ _Query = tuple[str, tuple[str, ...]]
 """user, groups."""
 
 
+class _Key(NamedTuple):
+    """Of the cache. One of the last three fields says which files the result is from."""
+
+    query: _Query
+    layers: tuple[str, ...] | None = None
+    image_files: Stamps | None = None
+    container_files: tuple[int, Stamps | None] | None = None
+
+
 class LinuxIdentities:
     """See engine/drivers/ports/identities.py.
 
@@ -70,7 +81,7 @@ class LinuxIdentities:
     def __init__(self, launcher: Launcher, limiter: trio.CapacityLimiter) -> None:
         self._launcher = launcher
         self._limiter = limiter
-        self._cache: OrderedDict[tuple[object, ...], Identity] = OrderedDict()
+        self._cache: OrderedDict[_Key, Identity] = OrderedDict()
         self._own_limiters = WeakValueDictionary[int, trio.CapacityLimiter]()
 
     async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
@@ -83,24 +94,25 @@ class LinuxIdentities:
         raise PortError("resolve user", f"/etc/passwd and /etc/group could not be read within {TIMEOUT_S:.0f} seconds")
 
     async def _in_running(self, query: _Query, pid: int) -> Identity:
-        stamps = _stamps_in_root(pid, kernel.RESOLVE_CACHED)
-        if stamps is None:
-            stamps = await trio.to_thread.run_sync(_stamps_in_root, pid, limiter=self._limiter, abandon_on_cancel=True)
-        if identity := self._cached(query, stamps) or self._cached(query, pid, stamps):
+        # In the container's own thread, because its root may be a share that does not answer.
+        stamps = await user_paths.run_apart(f"/proc/{pid}/root", partial(_stamps_in_root, pid), TIMEOUT_S)
+        if identity := self._cached(_Key(query, image_files=stamps)) or self._cached(
+            _Key(query, container_files=(pid, stamps))
+        ):
             return identity
-        is_cacheable = _has_rested(stamps)
+        is_cacheable = _are_old_enough(stamps)
         with _opened(os.open(f"/proc/{pid}", _DIRECTORY)) as process:
             root = {"root": "/", "process": OpenFile(process), "with_mounts": True, "writable": False}
             # Files on another mount may be on a share that does not answer. That must delay only this container.
             limiter = self._own_limiters.setdefault(pid, trio.CapacityLimiter(2)) if stamps is None else None
             identity = await self._look_up(_LOOK_UP_IN_RUNNING, query, root, limiter)
         if is_cacheable:
-            self._remember(identity, query, pid, stamps)
+            self._remember(_Key(query, container_files=(pid, stamps)), identity)
         return identity
 
     async def _in_layers(self, query: _Query, rootfs: RootFilesystem) -> Identity:
         is_unchanged = _is_empty(rootfs.upper)
-        if is_unchanged and (identity := self._cached(query, rootfs.lowers)):
+        if is_unchanged and (identity := self._cached(_Key(query, layers=rootfs.lowers))):
             return identity
         layers = (rootfs.upper, *rootfs.lowers)
         stamps, image_stamps = await trio.to_thread.run_sync(
@@ -108,10 +120,12 @@ class LinuxIdentities:
         )
         if not is_unchanged and (stamps is None or stamps != image_stamps):
             return await self._look_up(LOOK_UP, query, {"root": Overlay(layers)})
-        identity = self._cached(query, stamps) or await self._look_up(LOOK_UP, query, {"root": Overlay(rootfs.lowers)})
+        identity = self._cached(_Key(query, image_files=image_stamps))
+        if identity is None:
+            identity = await self._look_up(LOOK_UP, query, {"root": Overlay(rootfs.lowers)})
         if image_stamps is not None:
-            self._remember(identity, query, image_stamps)
-        self._remember(identity, query, rootfs.lowers)
+            self._remember(_Key(query, image_files=image_stamps), identity)
+        self._remember(_Key(query, layers=rootfs.lowers), identity)
         return identity
 
     async def _look_up(
@@ -119,15 +133,16 @@ class LinuxIdentities:
     ) -> Identity:
         user, groups = query
         async with limiter or self._limiter:
-            uid, gid, additional_gids, home = await self._launcher.run(task, {**root, "user": user, "groups": groups})
-        return Identity(uid=uid, gid=gid, additional_gids=tuple(additional_gids), home=home)
+            result = await self._launcher.run(task, {**root, "user": user, "groups": groups})
+        uid, gid, additional_gids, home = checked(result, tuple[int, int, tuple[int, ...], str])
+        return Identity(uid=uid, gid=gid, additional_gids=additional_gids, home=home)
 
-    def _cached(self, *key: object) -> Identity | None:
+    def _cached(self, key: _Key) -> Identity | None:
         if key in self._cache:
             self._cache.move_to_end(key)
         return self._cache.get(key)
 
-    def _remember(self, identity: Identity, *key: object) -> None:
+    def _remember(self, key: _Key, identity: Identity) -> None:
         self._cache[key] = identity
         while len(self._cache) > CACHE_ENTRIES_MAX:
             self._cache.popitem(last=False)
@@ -138,23 +153,19 @@ def _is_empty(directory: str) -> bool:
         return next(entries, None) is None
 
 
-def _has_rested(stamps: Stamps | None) -> bool:
-    return stamps is not None and all(stamp.changed_ns < time.time_ns() - REST_NS for stamp in stamps)
+def _are_old_enough(stamps: Stamps | None) -> bool:
+    return stamps is not None and all(stamp.changed_ns < time.time_ns() - MIN_FILE_AGE_NS for stamp in stamps)
 
 
-def _stamps_in_root(pid: int, resolve: int = 0) -> Stamps | None:
-    """Return the stamps in a running process's root; None if the files are not on the root's own file system.
-
-    Args:
-        resolve: With RESOLVE_CACHED, None is also returned if the kernel would have to wait for the disk.
-    """
+def _stamps_in_root(pid: int) -> Stamps | None:
+    """Return the stamps in a running process's root; None if the files are not on the root's own file system."""
     stamps = []
     try:
         with _opened(os.open(f"/proc/{pid}/root", _DIRECTORY)) as root:
             for name in _FILES:
                 try:
                     path = f"/etc/{name}".encode()
-                    fd = kernel.open_in_root(root, path, os.O_PATH, resolve=resolve | kernel.RESOLVE_NO_XDEV)
+                    fd = kernel.open_in_root(root, path, os.O_PATH, resolve=kernel.RESOLVE_NO_XDEV)
                 except FileNotFoundError:
                     stamps.append(Stamp())
                     continue

@@ -1,6 +1,6 @@
 """Starts tasks in the sandbox and reads their reports. This is the engine's side of protocol.py.
 
-A worker is not trusted: its reports are bounded, and it is dead before its caller goes on.
+A worker is not trusted: its reports are bounded, and it is dead before its caller gets the result.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import trio
@@ -43,6 +43,7 @@ _KILL_TIMEOUT_S = 10.0
 """A killed process that waits for a dead network share does not exit."""
 _ENVIRONMENT = {"LC_ALL": "C.UTF-8", "SQLITE_TMPDIR": SCRATCH}
 
+T = TypeVar("T")
 OnProgress = Callable[[int], None]
 OnFound = Callable[[dict[str, Any]], None]
 
@@ -110,9 +111,9 @@ class Worker:
         """
         while "result" not in (report := await self._next_report()):
             if "progress" in report and on_progress is not None:
-                on_progress(int(report["progress"]))
+                on_progress(checked(report["progress"], int))
             elif "found" in report and on_found is not None:
-                on_found(report["found"])
+                on_found(checked(report["found"], dict[str, Any]))
         self._request_kill()  # A worker that was taken over might go on changing its trees.
         await self._wait()
         return report["result"]
@@ -131,7 +132,7 @@ class Worker:
                     await self.stdin.send_all(chunk)
 
     async def kill(self) -> None:
-        """Kill the worker if it still runs, and wait for its exit, also if the caller is cancelled."""
+        """Kill the worker if it still runs, and wait some seconds for its exit, also if the caller is cancelled."""
         self._request_kill()
         with trio.move_on_after(_KILL_TIMEOUT_S, shield=True):
             await self._wait()
@@ -184,8 +185,7 @@ class Worker:
 
     async def _failure(self, error: _Error | None) -> PortError:
         name, policy = self._task.name, self._task.policy
-        if error is not None:
-            self._request_kill()
+        self._request_kill()  # It may have only closed its stderr. One that has exited keeps its status.
         exit_message = await self._wait()
         if limit := exit_message["limit"] or (error.limit if error else ""):
             description = {
@@ -353,6 +353,14 @@ class Launcher:
         server = self._server
         self._socket = self._server = None
         return server
+
+
+def checked(value: object, kind: type[T]) -> T:
+    """Convert what a worker has reported to a type. Raises SandboxError if it has another one."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise SandboxError("worker", f"invalid report of a worker: {error}") from error
 
 
 def cgroup_hierarchies() -> Hierarchies:

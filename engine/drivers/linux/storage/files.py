@@ -11,7 +11,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from engine.aggregates.values.id_map import IdMap
-from engine.drivers.linux.sandbox.launcher import PIPE
+from engine.drivers.linux.sandbox.launcher import PIPE, checked
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile, Overlay, encode_id_map
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.ports.runtime import ConfirmPid
@@ -35,7 +35,7 @@ class LinuxFiles:
 
     async def stat(self, root: FilesRoot, path: str) -> PathStat:
         async with self._tree(root, writable=False) as tree:
-            return PathStat(**await self._workers.run("stat", {**tree, "path": path}))
+            return checked(await self._workers.run("stat", {**tree, "path": path}), PathStat)
 
     def archive(self, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
         return self._stream("archive", root, path)
@@ -89,7 +89,7 @@ class LinuxFiles:
 
     async def _open_process(self, root: FilesRoot, stack: contextlib.ExitStack) -> OpenFile | None:
         """Return /proc/PID of a running container, which keeps referring to that process; None if it has ended."""
-        pid = root.pid or root.running
+        pid = root.pid or root.running  # The first is set only if the container's mounts are wanted too.
         if not pid:
             return None
         try:

@@ -17,6 +17,7 @@ import trio
 
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
+from engine.drivers.linux.sandbox.launcher import checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.blobs import LAYER_TAR, adopt
@@ -109,7 +110,7 @@ def diff_fields(directory: str) -> dict[str, object]:
 
 async def changes_of(workers: Workers, fields: Mapping[str, object]) -> tuple[Change, ...]:
     """Return the changes in a container's tree. fields: see tasks/diffing.py."""
-    found = await workers.run("changes", fields)
+    found = checked(await workers.run("changes", fields), list[str])
     return tuple(Change(path=change[1:], kind=int(change[0])) for change in found)
 
 

@@ -39,6 +39,7 @@ WRITE_LAYERS = replace(WRITE_TREES, capabilities=WRITE_TREES.capabilities | Capa
 _PACKAGE = "engine.drivers.linux.storage.tasks"
 ENTER_CONTAINER = f"{_PACKAGE}.container_root:enter"
 _SPILLING = ("sqlite3",)
+"""A task whose tables may spill to disk also gets a directory for them."""
 _CODECS = ("bz2", "isal.igzip", "lzma", "zstandard")
 _PATTERNS = ("engine.build.ignore",)
 
@@ -139,8 +140,9 @@ class Workers:
     @contextlib.contextmanager
     def _scratch(self, task: Task) -> Iterator[list[Bind]]:
         """Yield the directory for a task's temporary files; none if it needs none, or if the disk is full."""
+        needs_scratch = set(_SPILLING) <= set(task.imports)
         directory = ""
-        if self._places is not None and set(_SPILLING) <= set(task.imports):
+        if self._places is not None and needs_scratch:
             with contextlib.suppress(OSError):
                 path = self._places.new_temporary("scratch")
                 os.mkdir(path, 0o700)
