@@ -132,12 +132,12 @@ def _runs(data_root: str) -> bool:
 
 
 def unix_socket(config: DaemonConfig, given: argparse.Namespace) -> str:
-    """Return the path at which the engine listens: that of -H, else of DOCKER_HOST, else of its configuration.
+    """Return the path at which the engine listens: that of its options, or DOCKER_HOST if they name no engine.
 
     Raises:
         ConfigError: It is no unix socket.
     """
-    if "host" not in given and (host := os.environ.get("DOCKER_HOST")):
+    if "host" not in given and "data-root" not in given and (host := os.environ.get("DOCKER_HOST")):
         if not host.startswith("unix://"):
             raise ConfigError(
                 f"DOCKER_HOST is {host}: run this on the engine's host, and name its socket by -H unix://..."

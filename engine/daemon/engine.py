@@ -205,8 +205,8 @@ class Engine:
             partial(checks.unkillable, context),
             partial(checks.dropped_output, context),
         )
-        probes = [partial(probe, context) for probe in (checks.disk, checks.forwarding, checks.shares, checks.plugins)]
-        return ConditionMonitor(context, in_memory, probes)
+        probes = (checks.disk, checks.forwarding, checks.shares, checks.plugins)
+        return ConditionMonitor(context, in_memory, {probe.__name__: partial(probe, context) for probe in probes})
 
     async def examine(self) -> tuple[Outcome, ...]:
         """Compare the log of a stopped engine with the machine. Changes nothing."""

@@ -80,6 +80,7 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
     with contextlib.ExitStack() as stack:
         mount = stack.enter_context(contextlib.ExitStack())
         share = mount.enter_context(mounted_share(tmp_path / "nas"))
+        mount.enter_context(mounted_share(tmp_path / "unused")).drops_requests = True
         with plugin.serving(tmp_path / "shelf.sock"):
             host.cli("volume", "create", "--driver=shelf", "data")
             host.cli("run", "-d", "--name=stuck", "-v", f"{share.path}:/nas", "busybox", "sleep", "999")
@@ -87,7 +88,17 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
 
         unreachable = ("mode=non-blocking", "max-buffer-size=1k", "fluentd-async=true", "cache-disabled=true")
         options = ("--log-driver=fluentd", *(f"--log-opt={option}" for option in unreachable))
-        host.cli("run", "-d", "--name=talker", *options, "busybox", "sh", "-c", "while seq 500; do sleep 1; done")
+        host.cli(
+            "run",
+            "-d",
+            "--name=talker",
+            "--mount=type=tmpfs,dst=/t",
+            *options,
+            "busybox",
+            "sh",
+            "-c",
+            "while seq 500; do sleep 1; done",
+        )
         share.drops_requests = True
         host.cli("exec", "-d", "stuck", "stat", "/nas")
         host.wait_for(lambda: "stat" in host.out("top", "stuck") and share.dropped)
@@ -108,6 +119,7 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
         for text in ("\n".join(host.json("/info")["Warnings"]), examined.stdout, host.replay("why").stdout):
             assert [kind for kind, condition in raised.items() if condition["Remedy"] not in text] == []
         assert raised["share"]["Subject"] == str(share.path)
+        assert "unused" not in examined.stdout
         assert "talker" in raised["output"]["Cause"]
 
         ballast.unlink()

@@ -114,6 +114,7 @@ async def forwarding(context: ReactorContext) -> list[Condition]:
 
 async def shares(context: ReactorContext) -> list[Condition]:
     sources = {mount.source for state in context.views.containers if state.alive for mount in state.mounts}
+    sources.discard("")  # of a tmpfs
     remedy = "Bring its server back, or unmount it with `umount -f`. Containers that use it hang until then."
     return [
         Condition(kind="share", subject=path, cause=f"the file system at {path} does not answer", remedy=remedy)

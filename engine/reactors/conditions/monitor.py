@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -17,13 +17,14 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import CONDITIONS
 from engine.aggregates.conditions import HOST, ConditionRaised, ReportConditions, decide
 from engine.aggregates.values.condition import Condition, Severity
-from engine.bulkhead import run_forever
+from engine.bulkhead import Bulkhead, run_forever
 from engine.errors import PortError
 from engine.reactors.base import ReactorContext
 
 logger = logging.getLogger("ishmael.conditions")
 NAME = "conditions"
 INTERVAL_S = 2.5
+PROBE_TIMEOUT_S = 30.0
 
 Check = Callable[[], Iterable[Condition]]
 """Reads only memory. It runs whenever somebody asks for the list."""
@@ -34,11 +35,11 @@ Probe = Callable[[], Awaitable[Iterable[Condition]]]
 class ConditionMonitor:
     """Combines checks and probes into one list."""
 
-    def __init__(self, context: ReactorContext, checks: Sequence[Check], probes: Sequence[Probe]) -> None:
+    def __init__(self, context: ReactorContext, checks: Sequence[Check], probes: Mapping[str, Probe]) -> None:
         self._context = context
         self._checks = list(checks)
         self._probes = probes
-        self._probed: dict[Probe, tuple[Condition, ...]] = {}
+        self._probed: dict[str, tuple[Condition, ...]] = {}
         self._since: dict[str, int] = {}
 
     def add_check(self, check: Check) -> None:
@@ -60,19 +61,22 @@ class ConditionMonitor:
         recorded = self._context.application.state(CONDITIONS, HOST).open
         self._since |= {key: condition.since for key, condition in recorded.items()}
         async with trio.open_nursery() as nursery:
-            for number, probe in enumerate(self._probes):
-                run_forever(nursery, f"condition probe {number}", partial(self._repeat, probe))
+            for name, probe in self._probes.items():
+                run_forever(nursery, f"probe of {name}", partial(self._repeat, name, probe))
             while True:
                 await trio.sleep(INTERVAL_S)
                 if len(self._probed) == len(self._probes):
                     await self._record()
 
-    async def _repeat(self, probe: Probe) -> None:
+    async def _repeat(self, name: str, probe: Probe) -> None:
+        bulkhead = Bulkhead(f"probe of {name}")
+        cause, remedy = f"the probe of {name} has failed or does not return", "See the engine's log."
+        failure = Condition(kind="probe", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)
         while True:
-            try:
-                self._probed[probe] = tuple(await probe())
-            finally:
-                self._probed.setdefault(probe, ())  # A probe with a bug must not keep the others from being recorded.
+            result: tuple[Condition, ...] = (failure,)
+            with bulkhead.contain(), trio.move_on_after(PROBE_TIMEOUT_S):
+                result = tuple(await probe())
+            self._probed[name] = result
             await trio.sleep(INTERVAL_S)
 
     async def _record(self) -> None:
