@@ -119,7 +119,7 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
         for text in ("\n".join(host.json("/info")["Warnings"]), examined.stdout, host.replay("why").stdout):
             assert [kind for kind, condition in raised.items() if condition["Remedy"] not in text] == []
         assert raised["share"]["Subject"] == str(share.path)
-        assert "unused" not in examined.stdout
+        assert str(tmp_path / "unused") not in examined.stdout
         assert "talker" in raised["output"]["Cause"]
 
         ballast.unlink()

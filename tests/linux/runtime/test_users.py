@@ -68,10 +68,9 @@ async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, t
     pid = await port.runtime.start(launch)
     await trio.sleep(1.1 * MIN_FILE_AGE_NS / 1e9)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
-    with exhausted(limiter):
-        with trio.move_on_after(0.1) as waiting:
-            await identities.resolve("ahab", (), NOWHERE, pid=pid)
-        assert waiting.cancelled_caught
+    passwd.write_text("ahab:x:12:7::/:/bin/sh\n")
+    with exhausted(limiter):  # which other containers need
+        assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 12
 
 
 @pytest.mark.parametrize("kind", ["directory", "fifo", "device"])
