@@ -259,3 +259,25 @@ async def test_a_layer_has_only_what_its_digest_covers(
     SMUGGLED[what](where(storage, BASE))
     layer = await trees.store(BASE, await trees.pack(BASE, unclaimed), None)
     assert where(storage, BASE).samefile(*storage.layers.lowers((layer.chain_id,))) == (what == "nothing")
+
+
+async def test_preloaded_files_are_read_without_a_task(
+    storage: LinuxStorage, trees: LinuxBuildTrees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files: dict[str, bytes | None] = {
+        "small": b"FROM scratch",
+        "empty": b"",
+        "directory": None,
+        "large": bytes(100_000),
+    }
+    paths = ("small", "empty", "link", "directory", "missing")
+    await trees.receive(BASE, archive(files, {"link": "/small"}))
+    await trees.receive(CONTEXT, archive(files, {"link": "/small"}), preload=(*paths, "large"))
+    expected = [await trees.read((BASE,), paths, *window) for window in ((0, 0), (2, 3))]
+    assert await trees.read((CONTEXT,), ["large"]) == {"large": files["large"]}
+    with monkeypatch.context() as patch:
+        patch.setattr(storage.workers, "start", None)
+        assert [await trees.read((CONTEXT,), paths, *window) for window in ((0, 0), (2, 3))] == expected
+    await trees.discard(CONTEXT)
+    with pytest.raises(PortError, match="not there any more"):
+        await trees.read((CONTEXT,), paths)

@@ -122,10 +122,7 @@ class Contexts:
     def read_dockerfile(self) -> Generator[Question, Any, tuple[SourceFile, str]]:
         """Return the Dockerfile, and the vertex that read it. Its own `.dockerignore` is read with it."""
         name = self.filename
-        folder, _, last = name.rpartition("/")
-        paths = [name, f"{name}{IGNORE_FILE}"]
-        if last == "Dockerfile":
-            paths.append(f"{folder}/dockerfile" if folder else "dockerfile")
+        paths = dockerfile_paths(name)
         output = self._dockerfile or self._local(
             self._options.get("dockerfilekey", "dockerfile"),
             f"[internal] load build definition from {name}",
@@ -345,3 +342,12 @@ def _followed(paths: Iterable[str]) -> tuple[str, ...]:
     """Return paths relative to the context; none if all of it is read."""
     relative = sorted({clean(path.lstrip("/")) for path in paths})
     return () if "." in relative else tuple(relative)
+
+
+def dockerfile_paths(name: str) -> list[str]:
+    """Return the path of a Dockerfile, that of its own ignore file, and its other spelling if it has one."""
+    folder, _, last = name.rpartition("/")
+    paths = [name, f"{name}{IGNORE_FILE}"]
+    if last == "Dockerfile":
+        paths.append(f"{folder}/dockerfile" if folder else "dockerfile")
+    return paths

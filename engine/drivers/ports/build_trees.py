@@ -153,15 +153,26 @@ class BuildTrees(Protocol):
         otherwise into `sources`. Raises PortError in BuildKit's words."""
         ...
 
-    async def receive(self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None) -> None:
-        """Make a sealed part from a tar, compressed or not. All files belong to root."""
+    async def receive(
+        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+    ) -> None:
+        """Make a sealed part from a tar, compressed or not. All files belong to root.
+
+        Args:
+            preload: Paths that the caller is going to `read`. This only makes reading them faster.
+        """
         ...
 
     async def synchronize(
-        self, part: Part, previous: Part | None, peer: Peer, progress: Progress | None = None
+        self,
+        part: Part,
+        previous: Part | None,
+        peer: Peer,
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
     ) -> Received:
         """A part out of what a client sends by BuildKit's file protocol; sealed. What is the same in an earlier part is
-        not asked for again. Raises PortError, also when the client goes."""
+        not asked for again. Raises PortError, also when the client goes. preload: as in `receive`."""
         ...
 
     async def send(self, tree: Tree, peer: Peer) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Reason, Rejected
 from engine.aggregates.values.ids import ImageID
+from engine.build.dockerfile.contexts import IGNORE_FILE, dockerfile_paths
 from engine.build.dockerfile.interface import DOCKERFILE, BuiltImage, InstructionError, Outcome, Request
 from engine.build.graph import Graph
 from engine.build.outputs import Exporter
@@ -54,7 +55,7 @@ async def build_archive(
         await CacheTransfers(builds, build).load(imports)
         if not wish.remote:
             part = build.temporary_part(builds.new_id())
-            await builds.trees.receive(part, context)
+            await builds.trees.receive(part, context, preload=_frontend_files(wish.options["filename"]))
             build.contexts = {"context": (part,), "dockerfile": (part,)}
             await _check_dockerfile(builds, part, wish.options["filename"])
         image = await _convert(builds, build, wish, emit)
@@ -65,6 +66,11 @@ async def build_archive(
         product = Product(image=image, tree=tree, cache="layers")
         image_id = await builds.exporters.to_image(build, product, wish.names, is_classic=True)
     await _tell_image(image_id, wish, emit)
+
+
+def _frontend_files(dockerfile: str) -> tuple[str, ...]:
+    """Return the files of a context that the frontend reads."""
+    return (*dockerfile_paths(dockerfile), IGNORE_FILE)
 
 
 async def _check_dockerfile(builds: Builds, part: str, name: str) -> None:

@@ -270,7 +270,9 @@ class Sessions:
                     )
                 )  # fmt: skip
 
-            received = await self._trees.synchronize(part, previous, peer, show)
+            # Frontends ask in this way for the files that they read themselves: a Dockerfile, a .dockerignore.
+            preload = () if is_incremental else fields["followpaths"]
+            received = await self._trees.synchronize(part, previous, peer, show, preload)
             if received.changed:
                 changed = ChangedFiles(folder=_short(key), count=received.changed, names=received.names)
                 build.changed.append(changed)

@@ -49,14 +49,21 @@ class SimulatedBuildTrees(Port):
                 files[action.mkfile.path.strip("/")] = action.mkfile.data
         await self.perform("edit tree", lambda: self.machine.parts.__setitem__(part, files), writes=True)
 
-    async def receive(self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None) -> None:
+    async def receive(
+        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+    ) -> None:
         data = b"".join([chunk async for chunk in archive])
         with tarfile.open(fileobj=io.BytesIO(data)) as tar:
             files = {entry.name.strip("./"): body.read() for entry in tar if (body := tar.extractfile(entry))}
         await self.perform("receive tree", lambda: self.machine.parts.__setitem__(part, files), writes=True)
 
     async def synchronize(
-        self, part: Part, previous: Part | None, peer: Peer, progress: Progress | None = None
+        self,
+        part: Part,
+        previous: Part | None,
+        peer: Peer,
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
     ) -> Received:
         raise PortError("synchronize", "this machine has no clients that serve", fault=Fault.NOT_IMPLEMENTED)
 

@@ -38,6 +38,7 @@ from engine.drivers.linux.storage.lent_parts import discard_part, lend
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.part_durability import names_in, recover_parts, settle_parts
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.preloaded_files import PATHS_MAX, PreloadedFiles
 from engine.drivers.linux.storage.rootfs import make_init_layer
 from engine.drivers.linux.storage.secret_directory import open_secret_directory
 from engine.drivers.linux.storage.slots import Slots
@@ -77,6 +78,7 @@ class LinuxBuildTrees:
         """Limits the workers: a graph may have thousands of vertices that are ready."""
         self._unlisted: set[str] = set()
         """Parts that will never be a step's."""
+        self._preloaded = PreloadedFiles()
 
     async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
         lowers = self.directories(below)
@@ -193,12 +195,21 @@ class LinuxBuildTrees:
             }
             await self._run("edit_tree", given)
 
-    async def receive(self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None) -> None:
+    async def receive(
+        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+    ) -> None:
         async with self._making(part, ()) as directory:
-            await feed(self._workers, "receive_tree", {"directory": _files_of(directory)}, archive, progress)
+            fields = {"directory": _files_of(directory), "preload": preload[:PATHS_MAX]}
+            contents = await feed(self._workers, "receive_tree", fields, archive, progress)
+        self._preloaded.add(part, contents)
 
     async def synchronize(
-        self, part: Part, previous: Part | None, peer: Peer, progress: Progress | None = None
+        self,
+        part: Part,
+        previous: Part | None,
+        peer: Peer,
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
     ) -> Received:
         before = self._places.built(previous) if previous else ""
         if before and not os.path.isdir(f"{before}/diff"):
@@ -206,7 +217,13 @@ class LinuxBuildTrees:
         async with self._making(part, ()) as directory:
             with as_port_error("receive files"):
                 listing = new_output_file(f"{directory}/{_RECEIVED}")
-            fields = {"directory": _files_of(directory), "listing": listing, "previous": "", "previous_listing": ""}
+            fields = {
+                "directory": _files_of(directory),
+                "listing": listing,
+                "previous": "",
+                "previous_listing": "",
+                "preload": preload[:PATHS_MAX],
+            }
             if before:  # Unchanged files become hard links.
                 fields["directory"] = Bind(f"{directory}/diff", writable=True, shared_parent=self._places.builds)
                 fields["previous"] = Bind(f"{before}/diff", writable=True, shared_parent=self._places.builds)
@@ -219,6 +236,8 @@ class LinuxBuildTrees:
                     os.replace(listing.source, f"{before}/{_RECEIVED}")
         if outcome["unchanged"]:
             await self.discard(part)
+        else:
+            self._preloaded.add(part, outcome["contents"])
         return Received(
             is_new=not outcome["unchanged"],
             size=outcome["size"],
@@ -263,9 +282,12 @@ class LinuxBuildTrees:
         return tuple(await self._run("digest_tree", fields))
 
     async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
-        given = {"tree": self._overlay(tree), "paths": list(paths), "offset": offset, "length": length}
-        found = await self._run("read_tree", given)
-        return {path: base64.b64decode(one["data"]) for path, one in zip(paths, found, strict=True) if not one["error"]}
+        preloaded = self._preloaded.read(tree, paths, offset, length)
+        if preloaded is not None:
+            return preloaded
+        fields = {"tree": self._overlay(tree), "paths": list(paths), "offset": offset, "length": length}
+        contents = await self._run("read_tree", fields)
+        return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
 
     async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
         """The layer borrows the part's directory. It is unpacked from the blob instead if another layer has done so, or
@@ -367,6 +389,7 @@ class LinuxBuildTrees:
         return all(os.path.isdir(path) for path in self._paths(tree))
 
     async def discard(self, part: Part) -> None:
+        self._preloaded.remove(part)
         with as_port_error("discard step"):
             discard_part(self._places, part)
 

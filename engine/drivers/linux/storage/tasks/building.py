@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.file_contents import read_file, read_small_files
 from engine.drivers.linux.storage.rooted import NotRegularError, Root, split, walk
 from engine.drivers.linux.storage.selecting import matches, new_mode, selection
 from engine.drivers.linux.storage.tar_reader import TarError, TarReader
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import Action, EditFields, NamedOwner
 
 _USER_FILE_BYTES_MAX = 10 << 20
-_READ_BYTES_MAX = 64 << 20
 
 
 def edit_tree(fields: EditFields) -> None:
@@ -54,16 +54,20 @@ def digest_tree(fields: dict[str, Any]) -> list[str]:
     return digests
 
 
-def read_tree(fields: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return {data (base64), error ("" or the reason)} for each path. fields: tree, paths, offset, length (0 for the
-    whole file)."""
+def read_tree(fields: dict[str, Any]) -> list[str | None]:
+    """Return the result of `read_file` for each path. fields: tree, paths, offset, length."""
     root = Root(fields["tree"])
-    return [_read(root, path, fields["offset"], fields["length"]) for path in fields["paths"]]
+    return [read_file(root, path, fields["offset"], fields["length"]) for path in fields["paths"]]
 
 
-def receive_tree(fields: dict[str, Any]) -> dict[str, Any]:
-    """Unpack the archive on stdin, compressed or not, and return {entries, size}. All files belong to root. fields:
-    directory (exists, empty)."""
+def receive_tree(fields: dict[str, Any]) -> dict[str, str | None]:
+    """Unpack the archive on stdin, compressed or not. All files belong to root.
+
+    Args:
+        fields: directory (exists, empty); preload, the paths of files to return.
+    Returns:
+        The result of `read_small_files`.
+    """
     raw = io.FileIO(0, closefd=False)
     root = Root(fields["directory"])
     unpacker = Unpacker(root.fd, Rules(layer=False, owner=(0, 0)))
@@ -76,7 +80,7 @@ def receive_tree(fields: dict[str, Any]) -> dict[str, Any]:
     # Read what follows the archive, because the engine writes until the client has sent everything
     while raw.read(1 << 20):
         pass
-    return {"entries": unpacker.entries, "size": unpacker.size}
+    return read_small_files(root, fields["preload"])
 
 
 def archive_tree(fields: dict[str, Any]) -> None:
@@ -87,19 +91,6 @@ def archive_tree(fields: dict[str, Any]) -> None:
         with left_out():
             writer.entry(path, path, found)
     writer.finish()
-
-
-def _read(root: Root, path: str, offset: int, length: int) -> dict[str, Any]:
-    try:
-        fd = root.open(root.resolve(os.fsencode(path)), os.O_RDONLY)
-    except OSError as error:
-        return {"data": "", "error": (error.strerror or "").lower()}
-    with open(fd, "rb") as file:
-        found = os.fstat(fd)
-        if not length and found.st_size - offset > _READ_BYTES_MAX:
-            raise TaskError("invalid", f"{path} is larger than {_READ_BYTES_MAX} bytes")
-        file.seek(offset)
-        return {"data": base64.b64encode(file.read(length or _READ_BYTES_MAX)).decode(), "error": ""}
 
 
 # --- actions ---

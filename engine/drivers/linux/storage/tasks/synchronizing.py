@@ -17,6 +17,7 @@ from typing import Any, BinaryIO
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
 from engine.drivers.linux.storage import packets
+from engine.drivers.linux.storage.file_contents import read_small_files
 from engine.drivers.linux.storage.listings import skip_if_same
 from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
 from engine.drivers.linux.storage.rooted import Root, walk
@@ -42,10 +43,11 @@ def receive_files(fields: dict[str, Any]) -> dict[str, Any]:
 
     Args:
         fields: directory (exists, empty); listing, an empty file for the client's list of files; previous and
-            previous_listing, those of the last transfer, or "".
+            previous_listing, those of the last transfer, or ""; preload, the paths of files to return.
     Returns:
         size; unchanged: whether everything is as in the previous transfer, and then nothing was made; changed and
-        names: how many files differ, and the first of them.
+        names: how many files differ, and the first of them; contents: the result of `read_small_files`, unless
+        nothing was made.
     """
     is_same, chunks = skip_if_same(fields["previous_listing"], _chunks()) if fields["previous"] else (False, _chunks())
     try:
@@ -55,7 +57,10 @@ def receive_files(fields: dict[str, Any]) -> dict[str, Any]:
                 return {"size": 0, "unchanged": True, "changed": 0, "names": []}
         else:
             with open(fields["listing"], "wb") as listing:
-                return _Receiver(fields["directory"], fields["previous"], listing).run(chunks)
+                outcome = _Receiver(fields["directory"], fields["previous"], listing).run(chunks)
+            if not outcome["unchanged"]:
+                outcome["contents"] = read_small_files(Root(fields["directory"]), fields["preload"])
+            return outcome
     except PacketError as error:
         raise TaskError("invalid", f"error from sender: {error}") from error
     raise TaskError("unavailable", "the client has gone")
