@@ -113,18 +113,24 @@ def recipe(vertex: Vertex) -> Recipe:
     """Return the recipe of a vertex that is not a source."""
     operation = vertex.operation
     readings = [Reading()] * len(vertex.inputs)
+    selected = selections_by_input(vertex)
+    marks = _marks(selected)
     if isinstance(operation, Exec):
-        selected = _read_by_mounts(operation.mounts)
-        operation = _exec(operation, _marks(selected))
+        operation = _exec(operation, marks)
     elif isinstance(operation, File):
-        selected = _read_by_actions(operation.actions, len(vertex.inputs))
-        marks = _marks(selected)
         operation = File(actions=tuple(_action(one, marks) for one in operation.actions))
-    else:
-        selected = {}
     for index, selections in selected.items():
         readings[index] = Reading(selections=selections)
     return Recipe(operation=_encoded(operation, vertex.platform), readings=tuple(readings))
+
+
+def selections_by_input(vertex: Vertex) -> Mapping[int, tuple[Selection, ...]]:
+    """Return the files that a vertex reads, for those inputs of which it reads only files."""
+    if isinstance(vertex.operation, Exec):
+        return _read_by_mounts(vertex.operation.mounts)
+    if isinstance(vertex.operation, File):
+        return _read_by_actions(vertex.operation.actions, len(vertex.inputs))
+    return {}
 
 
 def settings(vertex: Vertex) -> dict[str, str]:

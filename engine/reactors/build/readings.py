@@ -3,55 +3,65 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 
 import msgspec
 import trio
 
 from engine.aggregates.decider import Rejected
 from engine.aggregates.values.ids import Digest
-from engine.build.graph import digest_of
+from engine.build.graph import Vertex, digest_of
 from engine.build.ignore import Matcher
-from engine.build.keys import Reading, Selection, identity
+from engine.build.keys import Reading, Selection, identity, selections_by_input
 from engine.build.operations import Input, Source
 from engine.drivers.ports.build_trees import BuildTrees, Tree
 from engine.errors import Fault, PortError
 from engine.reactors.build.results import Build, Pin, Result
 from engine.reactors.build.sessions import listed
+from engine.reactors.tasks import Turns
 
 EVERYTHING = Selection(path="/")
-DIGESTS_KEPT = 500
+DIGESTS_KEPT = 2000
+BATCH_MAX = 200
+"""How many selections of other steps are computed along with those of one step."""
 NAMES = ("/etc/passwd", "/etc/group")
 """Read for owners; not every image has them."""
+
+
+def announce_readings(build: Build, vertices: Iterable[Vertex]) -> None:
+    """Note which files the vertices will read, so that all digests of one tree can be computed in one task."""
+    for vertex in vertices:
+        for index, selections in selections_by_input(vertex).items():
+            build.selections.setdefault(vertex.inputs[index], set()).update(selections)
 
 
 class Readings:
     def __init__(self, trees: BuildTrees) -> None:
         self._trees = trees
-        self._digests: OrderedDict[tuple[Tree, tuple[Selection, ...]], tuple[str, ...]] = OrderedDict()
+        self._digests: OrderedDict[tuple[Tree, Selection], str] = OrderedDict()
         """Of recently read trees. The parts of a tree never change, so an unchanged context is not read again."""
+        self._turns = Turns()
 
     async def of(self, build: Build, reading: Reading, result: Result, given: Input, noted: dict[str, str]) -> str:
         """Return the part of the key for one input. noted: gets the digests of files that another step has made, for an
         exported cache. With them its importer knows the key without these files. Raises PortError."""
         output = given.index
         if not result.key:
-            return await self._files(
-                await result.tree(output), reading.selections or (EVERYTHING,), build.pins.get(Digest(given.digest))
-            )
+            return await self._files(build, result, given, reading.selections or (EVERYTHING,))
         whole = identity(result.key, output, result.run)
         if not reading.selections:
             return whole
         name = digest_of(msgspec.json.encode((whole, reading.selections)))
         known = build.imported_readings.get(name) if result.deferred else None
-        noted[name] = await self._files(await result.tree(output), reading.selections) if known is None else known
+        noted[name] = await self._files(build, result, given, reading.selections) if known is None else known
         return noted[name]
 
-    async def _files(self, tree: Tree, selections: tuple[Selection, ...], source: Pin | None = None) -> str:
-        digests = self._digests.get((tree, selections))
-        if digests is None:
-            digests = self._digests[tree, selections] = await self._trees.digests(tree, selections)
-            while len(self._digests) > DIGESTS_KEPT:
-                self._digests.popitem(last=False)
+    async def _files(self, build: Build, result: Result, given: Input, selections: tuple[Selection, ...]) -> str:
+        tree = await result.tree(given.index)
+        source = None if result.key else build.pins.get(Digest(given.digest))
+        async with self._turns.turn(f"{build.build_id} {given.digest}"):
+            digests = await self._digests_of(tree, selections, build.selections.pop(given, ()))
         for selection, digest in zip(selections, digests, strict=True):
             is_pattern = selection.wildcard and not set("*?[").isdisjoint(selection.path)
             if not digest and not is_pattern and selection.path not in NAMES:
@@ -61,6 +71,26 @@ class Readings:
                     words += " (.dockerignore excludes it)"
                 raise PortError("build", words, fault=Fault.NOT_FOUND)
         return " ".join(digests)
+
+    async def _digests_of(self, tree: Tree, selections: Sequence[Selection], later: Collection[Selection]) -> list[str]:
+        """Return the digests of `selections`. If that needs a task, it also computes those of `later`."""
+        digests = {files: self._digests[tree, files] for files in selections if (tree, files) in self._digests}
+        missing = [files for files in selections if files not in digests]
+        unknown = sorted(files for files in set(later).difference(selections) if (tree, files) not in self._digests)
+        if missing and unknown:
+            with suppress(PortError):  # The error may be another step's, which will meet it again.
+                digests |= await self._compute(tree, [*missing, *unknown[:BATCH_MAX]])
+                missing = []
+        if missing:
+            digests |= await self._compute(tree, missing)
+        return [digests[files] for files in selections]
+
+    async def _compute(self, tree: Tree, selections: Sequence[Selection]) -> dict[Selection, str]:
+        digests = dict(zip(selections, await self._trees.digests(tree, selections), strict=True))
+        self._digests.update(((tree, files), digest) for files, digest in digests.items())
+        while len(self._digests) > DIGESTS_KEPT:
+            self._digests.popitem(last=False)
+        return digests
 
 
 def _is_excluded(path: str, pin: Pin) -> bool:

@@ -19,8 +19,8 @@ from engine.aggregates.values.platform import Platform as ImagePlatform
 from engine.build.cache_format import CachedStep
 from engine.build.dockerfile.interface import LintWarning
 from engine.build.graph import Vertex, digest_of
-from engine.build.keys import Key
-from engine.build.operations import Platform
+from engine.build.keys import Key, Selection
+from engine.build.operations import Input, Platform
 from engine.build.source_policy import PolicyRule
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import Tree
@@ -174,6 +174,8 @@ class Build:
         self.vertices: dict[Digest, Once[Result]] = {}
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""
+        self.selections: dict[Input, set[Selection]] = {}
+        """The files that steps will read of each input, until their digests are computed."""
         self.contexts: Mapping[str, Tree] = {}
         """Trees for `local://` names that were sent with the request."""
         self.temporary: list[str] = []

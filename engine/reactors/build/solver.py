@@ -38,7 +38,7 @@ from engine.errors import PortError
 from engine.reactors.base import ReactorContext
 from engine.reactors.build.processes import StepProcesses
 from engine.reactors.build.progress import OUTPUT_BYTES_MAX, Output, VertexShown
-from engine.reactors.build.readings import Readings
+from engine.reactors.build.readings import Readings, announce_readings
 from engine.reactors.build.requests import read_graph
 from engine.reactors.build.results import Build, Deferred, Imported, Once, Result, Solved, together
 from engine.reactors.build.sources import Sources
@@ -168,6 +168,7 @@ class Solver:
             build.cleared.add(name)
             await self._steps.caches.clear(name)
         mine = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
+        announce_readings(build, mine)
         # Before any task runs, because they look for their inputs there
         outcomes = {digest: build.vertices.setdefault(digest, Once()) for digest in graph.vertices}
         below_result = _below_result(graph) if on_layer else {}
