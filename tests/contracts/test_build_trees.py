@@ -164,7 +164,7 @@ async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: Li
         claimed.extend(digests)
 
     await trees.receive(BASE, archive({"f": b"text"}))
-    packed = await trees.pack(BASE, claim)
+    (packed,) = await trees.pack([BASE], claim)
     stored = await trees.store(BASE, packed, None)
     assert claimed == [packed.blob.digest]
     assert stored == await storage.layers.lookup(stored.chain_id)
@@ -173,7 +173,7 @@ async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: Li
     await trees.discard(BASE)
     assert await trees.read((stored.chain_id,), ["f"]) == {"f": b"text"}
     await trees.write(STEP, {})
-    empty = await trees.store(STEP, await trees.pack(STEP, claim), stored.chain_id)
+    empty = await trees.store(STEP, (await trees.pack([STEP], claim))[0], stored.chain_id)
     assert empty.size == 0 and empty.diff_id == EMPTY_TAR
 
 
@@ -222,7 +222,7 @@ async def unclaimed(digests: Sequence[Digest]) -> None:
 @pytest.mark.parametrize("loss", ["prune", "power failure", "deletion by hand"])
 async def test_layers_outlive_their_part(storage: LinuxStorage, trees: LinuxBuildTrees, loss: str) -> None:
     await trees.write(BASE, {"f": b"text"})
-    packed = await trees.pack(BASE, unclaimed)
+    (packed,) = await trees.pack([BASE], unclaimed)
     await storage.layers.discard_layer((await trees.store(BASE, packed, None)).chain_id)
     first = await trees.store(BASE, packed, None)
     second = await trees.store(BASE, packed, first.chain_id)
@@ -257,7 +257,7 @@ async def test_a_layer_has_only_what_its_digest_covers(
     """Otherwise a Dockerfile could change the layer of an image that is built or pulled later."""
     await trees.write(BASE, {"f": b"text"})
     SMUGGLED[what](where(storage, BASE))
-    layer = await trees.store(BASE, await trees.pack(BASE, unclaimed), None)
+    layer = await trees.store(BASE, (await trees.pack([BASE], unclaimed))[0], None)
     assert where(storage, BASE).samefile(*storage.layers.lowers((layer.chain_id,))) == (what == "nothing")
 
 
@@ -281,3 +281,13 @@ async def test_preloaded_files_are_read_without_a_task(
     await trees.discard(CONTEXT)
     with pytest.raises(PortError, match="not there any more"):
         await trees.read((CONTEXT,), paths)
+
+
+async def test_parts_that_are_packed_together_have_the_blobs_that_they_have_alone(trees: LinuxBuildTrees) -> None:
+    for part, name in zip(PARTS, "abcabc", strict=False):
+        await trees.receive(part, archive({name: name.encode()}))
+    alone = [(await trees.pack([part], unclaimed))[0] for part in PARTS[:3]]
+    assert len(set(alone)) == 3
+    assert await trees.pack([PARTS[3], PARTS[1], PARTS[5], PARTS[4]], unclaimed) == [
+        alone[index] for index in (0, 1, 2, 1)
+    ]

@@ -74,7 +74,7 @@ async def test_equal_parts_are_equal_layers(trees: BuildTrees) -> None:
 
     for part in (BASE, STEP):
         await trees.write(part, {"f": b"text"}, mtime_ns=10**18)
-    first, second = await trees.pack(BASE, claim), await trees.pack(STEP, claim)
+    first, second = await trees.pack([BASE, STEP], claim)
     assert first == second and claimed == [first.blob.digest] * 2
     layer = await trees.store(BASE, first, None)
     assert layer == await trees.store(STEP, second, None)

@@ -236,9 +236,14 @@ class BuildTrees(Protocol):
         as long as it exists."""
         ...
 
-    async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
-        """Return the blob of a part, which is made only once. Several parts may be packed concurrently.
-        latest_s: replaces later times of files."""
+    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
+        """Return the blob of each part, which is made only once.
+
+        One call writes its blobs one after the other, which is cheapest for small parts. Calls may be concurrent.
+
+        Args:
+            latest_s: Replaces later times of files.
+        """
         ...
 
     async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:

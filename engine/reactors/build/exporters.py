@@ -35,6 +35,13 @@ from engine.reactors.build.stores import Content
 from engine.reactors.images.additions import Additions
 from engine.reactors.images.pull import add_image, check_config
 
+QUICK_STEP_NS = NS // 5
+"""A step that took less time has written so little that starting a worker would be much of the cost of packing it."""
+BATCH_MAX = 16
+"""Parts of quick steps in one task."""
+BACKLOG_MAX = 4
+"""Parts of quick steps wait until there are this many, or until the export."""
+
 
 class Product(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a build for one platform. cache: the steps that its image lists for `--cache-from`: all
@@ -101,26 +108,49 @@ class Exporters:
     async def pack(self, build: Build, parts: Iterable[Part], latest_s: int | None = None) -> dict[Part, ImportedLayer]:
         """Write the blobs of those parts that steps wrote."""
         own = [part for part in dict.fromkeys(parts) if not is_layer(part)]
-        new = [(part, latest_s) for part in own if (part, latest_s) not in build.packed]
-        blobs = await together(lambda one: self._trees.pack(one[0], build.hold.add, latest_s), new)
-        build.packed.update(zip(new, blobs, strict=True))
+        new = [part for part in own if (part, latest_s) not in build.packed]
+        small = [part for part in new if self._is_small(part)]
+        batches = [[part] for part in new if part not in small]
+        batches += [small[start : start + BATCH_MAX] for start in range(0, len(small), BATCH_MAX)]
+
+        async def pack_batch(batch: list[Part]) -> None:
+            blobs = await self._trees.pack(batch, build.hold.add, latest_s)
+            build.packed.update(((part, latest_s), blob) for part, blob in zip(batch, blobs, strict=True))
+
+        await together(pack_batch, batches)
         return {part: build.packed[part, latest_s] for part in own}
+
+    def _is_small(self, part: Part) -> bool:
+        result = self._context.views.steps.of_part(part)
+        return result is not None and result.step.duration_ns < QUICK_STEP_NS
 
     def ahead(self, build: Build) -> Callable[[Tree], Awaitable[None]]:
         """Return the solver's `on_layer` for one image: it packs the top of a tree, and stores it if the layer below is
         known. The export reports errors, because it meets them again."""
         chains: dict[Tree, ChainID | None] = {(): None}
+        backlog: list[Tree] = []
         in_order = trio.StrictFIFOLock()
 
-        async def prepare(tree: Tree) -> None:
+        async def store(tree: Tree, blob: ImportedLayer) -> None:
             below = tree[:-1]
+            if below and all(map(is_layer, below)):
+                chains[below] = ChainID(below[-1])
+            if below in chains:
+                chains[tree] = (await self._stored(build, tree[-1], blob, chains[below])).chain_id
+
+        async def prepare(newest: Tree) -> None:
+            if not newest or is_layer(newest[-1]):
+                return
+            backlog.append(newest)
+            if len(backlog) < BACKLOG_MAX and self._is_small(newest[-1]):
+                return
+            trees = backlog.copy()
+            backlog.clear()
             with suppress(PortError):
                 async with in_order:
-                    if below and all(map(is_layer, below)):
-                        chains[below] = ChainID(below[-1])
-                    for part, blob in (await self.pack(build, tree[-1:])).items():
-                        if below in chains:
-                            chains[tree] = (await self._stored(build, part, blob, chains[below])).chain_id
+                    blobs = await self.pack(build, (tree[-1] for tree in trees))
+                    for tree in trees:
+                        await store(tree, blobs[tree[-1]])
 
         return prepare
 

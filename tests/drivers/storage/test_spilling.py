@@ -86,7 +86,7 @@ async def built(root: Path) -> tuple[object, ...]:
         await trees.subtract(NEXT, (CONTEXT,), (BASE,))
         assert await trees.read((CONTEXT, NEXT), ("d/m", "d/z")) == {"d/m": b"text"}
         assert await trees.common_file((BASE,), (CONTEXT,)) == "d/0000"
-        return digests, await trees.pack(STEP, unclaimed), await trees.usages([CONTEXT])
+        return digests, await trees.pack([STEP], unclaimed), await trees.usages([CONTEXT])
     finally:
         await storage.workers.launcher.retire(idle_s=0)
 

@@ -145,7 +145,10 @@ class SimulatedBuildTrees(Port):
     async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
         await self.write(part, dict(ast.literal_eval(self.machine.blobs[imported.blob.digest].decode())))
 
-    async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
+    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
+        return [await self._pack(part, claim) for part in parts]
+
+    async def _pack(self, part: Part, claim: Claim) -> ImportedLayer:
         self._check((part,))
         body = repr(sorted(self.machine.parts[part].items())).encode()
         digest = Digest("sha256:" + hashlib.sha256(body).hexdigest())

@@ -355,35 +355,53 @@ class LinuxBuildTrees:
                 await self._layers.trees.inherit_directories(directory, lowers)
                 _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
-    async def pack(self, part: Part, claim: Claim, latest_s: int | None = None) -> ImportedLayer:
+    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
         """The blob is recorded beside the part."""
-        noted = f"{self._places.built(part)}/{_LAYER}" + ("" if latest_s is None else f".{latest_s}")
-        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-            known = msgspec.json.decode(_read_note(noted), type=ImportedLayer)
-            await claim([known.blob.digest])
-            if os.path.exists(self._places.blob(known.blob.digest)):
-                return known
-        with as_port_error("pack layer"):
-            destination = self._places.new_temporary("diff")
-            output = new_output_file(destination)
-        upper = Bind(f"{self._places.built(part)}/diff")
+        layers = {part: layer for part in parts if (layer := await self._existing_blob(part, claim, latest_s))}
+        if unpacked := [part for part in parts if part not in layers]:
+            layers |= await self._write_blobs(unpacked, claim, latest_s)
+        return [layers[part] for part in parts]
+
+    async def _existing_blob(self, part: Part, claim: Claim, latest_s: int | None) -> ImportedLayer | None:
         try:
-            found = await self._run(
-                "diff_archive", {"upper": upper, "lowers": [], "destination": output, "latest_s": latest_s}
-            )
-            digest = Digest(found["digest"])
-            await claim([digest])
-            with as_port_error("pack layer"):
-                await trio.to_thread.run_sync(adopt, self._places, destination, digest, limiter=self._limiter)
-        finally:
-            self._places.discard(destination)
-        blob = Descriptor(media_type=LAYER_TAR, digest=digest, size=found["size"])
-        imported = ImportedLayer(diff_id=DiffID(digest), blob=blob)
+            layer = msgspec.json.decode(_read_note(self._blob_note(part, latest_s)), type=ImportedLayer)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+        await claim([layer.blob.digest])
+        return layer if os.path.exists(self._places.blob(layer.blob.digest)) else None
+
+    async def _write_blobs(
+        self, parts: Sequence[Part], claim: Claim, latest_s: int | None
+    ) -> dict[Part, ImportedLayer]:
+        with as_port_error("pack layer"), contextlib.ExitStack() as cleanup:
+            paths = [self._places.new_temporary("diff") for _ in parts]
+            requests = []
+            for part, path in zip(parts, paths, strict=True):
+                cleanup.callback(self._places.discard, path)
+                upper = Bind(f"{self._places.built(part)}/diff")
+                requests.append(
+                    {"upper": upper, "lowers": [], "destination": new_output_file(path), "latest_s": latest_s}
+                )
+            archives = await self._run("diff_archives", {"layers": requests})
+            digests = [Digest(archive["digest"]) for archive in archives]
+            await claim(digests)
+            for path, digest in zip(paths, digests, strict=True):
+                await trio.to_thread.run_sync(adopt, self._places, path, digest, limiter=self._limiter)
+        return {part: self._record_blob(part, archive, latest_s) for part, archive in zip(parts, archives, strict=True)}
+
+    def _record_blob(self, part: Part, archive: Mapping[str, Any], latest_s: int | None) -> ImportedLayer:
+        """Write the result of `diff_archive` beside a part."""
+        blob = Descriptor(media_type=LAYER_TAR, digest=archive["digest"], size=archive["size"])
+        layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
         with as_port_error("store layer"):
-            if found["exact"]:
-                _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % found["content"])
-            _write_note(noted, msgspec.json.encode(imported))
-        return imported
+            if archive["exact"]:
+                _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % archive["content"])
+            _write_note(self._blob_note(part, latest_s), msgspec.json.encode(layer))
+        return layer
+
+    def _blob_note(self, part: Part, latest_s: int | None) -> str:
+        suffix = "" if latest_s is None else f".{latest_s}"
+        return f"{self._places.built(part)}/{_LAYER}{suffix}"
 
     async def has(self, tree: Tree) -> bool:
         return all(os.path.isdir(path) for path in self._paths(tree))

@@ -58,6 +58,7 @@ TASKS = {
         _task("receiving:compress_layer", WRITE_FILES, *_CODECS),
         _task("diffing:changes", READ_LAYERS, *_SPILLING),
         _task("diffing:diff_archive", READ_LAYERS, *_SPILLING),
+        _task("diffing:diff_archives", READ_LAYERS, *_SPILLING),
         _task("building:edit_tree", replace(WRITE_TREES, may_fork=True), *_SPILLING, *_CODECS, *_PATTERNS),
         _task("building:digest_tree", READ_LAYERS, *_SPILLING, *_PATTERNS),
         _task("building:read_tree", READ_TREES),

@@ -69,6 +69,11 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
         }
 
 
+def diff_archives(fields: dict[str, list[DiffFields]]) -> list[dict[str, Any]]:
+    """Run `diff_archive` for each of the field `layers`."""
+    return [diff_archive(layer) for layer in fields["layers"]]
+
+
 class _Follower:
     """Hashes a file in a thread while it is written, and starts its way to the disk."""
 
