@@ -115,6 +115,14 @@ class LayerStore(Protocol):
         corrupt or malicious archive; nothing is stored then."""
         ...
 
+    def unpacking_ahead(self, blob: Descriptor, diff_id: DiffID) -> AbstractAsyncContextManager[None]:
+        """Unpack a blob while it arrives (`BlobStore.ingest` with `resume`), so that `unpack` in the block ends sooner.
+
+        The files are used only after the blob is verified. If `unpack` has not used them, they are deleted after the
+        block. Errors are left to `unpack`.
+        """
+        ...
+
     async def lookup(self, chain_id: ChainID) -> Layer | None: ...
 
     async def discard_layer(self, chain_id: ChainID) -> None: ...

@@ -1,13 +1,13 @@
 """The layers of one pull: looked up or fetched, unpacked on top of each other, and reported line by line.
 
-Owns the order: downloads run concurrently, and unpacking a layer begins when the unpacking of its parent has begun (the
-layer store keeps the order). Does not know: manifests and names.
+Owns the order: downloads run concurrently and are unpacked while they arrive. A layer is requested from the layer
+store after its parent was (the store keeps the order). Does not know: manifests and names.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import msgspec
@@ -103,16 +103,19 @@ class LayerFetch:
         quiet: bool,
     ) -> None:
         identifier = short(layer.blob.digest)
-        if not quiet:
-            async with self._downloads.fetching(self._reference, layer.blob, self._credentials) as download:
-                await self._show(identifier, download)
-        if parent_begun is not None:
-            await parent_begun.wait()
-        begun.set()
-        async with progress_of(identifier, "Extracting", self._emit) as progress:
-            found[layer.chain_id] = await self._layers.unpack(
-                layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, None if quiet else progress
-            )
+        async with AsyncExitStack() as stack:
+            if await self._layers.lookup(layer.chain_id) is None:
+                await stack.enter_async_context(self._layers.unpacking_ahead(layer.blob, layer.diff_id))
+            if not quiet:
+                async with self._downloads.fetching(self._reference, layer.blob, self._credentials) as download:
+                    await self._show(identifier, download)
+            if parent_begun is not None:
+                await parent_begun.wait()
+            begun.set()
+            async with progress_of(identifier, "Extracting", self._emit) as progress:
+                found[layer.chain_id] = await self._layers.unpack(
+                    layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, None if quiet else progress
+                )
         if not quiet:
             await self._emit(messages.update(identifier, "Pull complete"))
 

@@ -19,6 +19,7 @@ import trio
 from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of, sync_directory
 from engine.drivers.ports.storage import Progress
 from engine.errors import Fault, PortError
@@ -41,6 +42,7 @@ class LinuxBlobStore:
     def __init__(self, places: Places, limiter: trio.CapacityLimiter) -> None:
         self._places = places
         self._limiter = limiter
+        self.growing = GrowingBlobs(limiter)
 
     async def ingest(
         self,
@@ -56,17 +58,10 @@ class LinuxBlobStore:
         with as_port_error("ingest"):
             writer = await self._in_thread(_Writer, self._places, expected if resume else None)
         try:
-            await self._write(writer, source, size, progress)
-            if size is not None and writer.size != size:
-                if writer.size > size:
-                    writer.doubt()
-                raise _mismatch(f"expected {size} bytes, got {writer.size}")
-            digest = writer.digest()
-            if expected is not None and digest != expected:
-                writer.doubt()
-                raise _mismatch(f"filesystem layer verification failed for digest {expected}")
-            with as_port_error("ingest"):
-                await self._in_thread(writer.publish, self._places.blob(digest))
+            if expected is None or size is None or not resume:
+                digest = await self._store(writer, source, expected, size, progress)
+            else:
+                digest = await self._store_download(writer, source, expected, size, progress)
         except PortError as error:
             if error.fault is Fault.DISK_FULL:
                 writer.doubt()  # the disk is full, so do not keep a partial blob
@@ -74,6 +69,44 @@ class LinuxBlobStore:
         finally:
             writer.abandon()
         return Descriptor(media_type="application/octet-stream", digest=digest, size=writer.size)
+
+    async def _store_download(
+        self, writer: _Writer, source: AsyncIterator[bytes], expected: Digest, size: int, progress: Progress | None
+    ) -> Digest:
+        """Like `_store`, while others can read the blob from `growing`."""
+        with self.growing.writing(expected, writer.fd, size) as blob:
+
+            def advance(done: int, total: int) -> None:
+                blob.advance(done)
+                if progress is not None:
+                    progress(done, total)
+
+            blob.advance(min(writer.size, size))
+            await self._store(writer, source, expected, size, advance)
+            blob.is_verified = True
+        return expected
+
+    async def _store(
+        self,
+        writer: _Writer,
+        source: AsyncIterator[bytes],
+        expected: Digest | None,
+        size: int | None,
+        progress: Progress | None,
+    ) -> Digest:
+        """Write, verify and publish a blob."""
+        await self._write(writer, source, size, progress)
+        if size is not None and writer.size != size:
+            if writer.size > size:
+                writer.doubt()
+            raise _mismatch(f"expected {size} bytes, got {writer.size}")
+        digest = writer.digest()
+        if expected is not None and digest != expected:
+            writer.doubt()
+            raise _mismatch(f"filesystem layer verification failed for digest {expected}")
+        with as_port_error("ingest"):
+            await self._in_thread(writer.publish, self._places.blob(digest))
+        return digest
 
     async def _write(
         self, writer: _Writer, source: AsyncIterator[bytes], size: int | None, progress: Progress | None
@@ -159,28 +192,31 @@ class _Writer:
         self._kept = resumed is not None
         if resumed is None:
             self._path = places.new_temporary("blob")
-            self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            self.fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         else:
             os.makedirs(places.partial, DIRECTORY_MODE, exist_ok=True)
             self._path = places.partial_blob(resumed)
-            self._fd = _open_alone(self._path)
-            while chunk := os.read(self._fd, _BATCH):
+            self.fd = _open_alone(self._path)
+            while chunk := os.read(self.fd, _BATCH):
                 self._hash.update(chunk)
                 self.size += len(chunk)
 
     def write(self, chunks: list[bytes]) -> None:
         data = memoryview(chunks[0] if len(chunks) == 1 else b"".join(chunks))
         self._hash.update(data)
+        start = self.size
         self.size += len(data)
         while data:
-            data = data[os.write(self._fd, data) :]
+            data = data[os.write(self.fd, data) :]
+        # This starts writing the dirty pages back, and keeps them cached. `publish` then has little to wait for.
+        os.posix_fadvise(self.fd, start, self.size - start, os.POSIX_FADV_DONTNEED)
 
     def digest(self) -> Digest:
         return Digest("sha256:" + self._hash.hexdigest())
 
     def publish(self, path: str) -> None:
-        os.fsync(self._fd)
-        os.chmod(self._fd, 0o644)
+        os.fsync(self.fd)
+        os.chmod(self.fd, 0o644)
         os.rename(self._path, path)
         sync_directory(os.path.dirname(path))
 
@@ -189,7 +225,7 @@ class _Writer:
         self._kept = False
 
     def abandon(self) -> None:
-        os.close(self._fd)
+        os.close(self.fd)
         if self._kept:
             return
         with contextlib.suppress(FileNotFoundError):

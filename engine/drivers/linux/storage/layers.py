@@ -20,9 +20,11 @@ from collections.abc import Iterator, Sequence
 import msgspec
 import trio
 
+from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.layers import chain_id as chain_id_of
 from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 from engine.drivers.linux.storage.speculative_unpack import GUESSES_MAX, EarlyLayers
@@ -65,6 +67,7 @@ class LinuxLayerStore:
         workers: Workers,
         limiter: trio.CapacityLimiter,
         spreading: Spreading,
+        growing: GrowingBlobs,
         *,
         whole: bool = False,
     ) -> None:
@@ -73,7 +76,7 @@ class LinuxLayerStore:
         self._places = places
         self._limiter = limiter
         self.trees = Trees(places, workers, spreading, limiter)
-        self.early = EarlyLayers(places, self.trees, at_most=0 if whole else GUESSES_MAX)
+        self.early = EarlyLayers(places, self.trees, growing, at_most=0 if whole else GUESSES_MAX)
         self._under_way: dict[ChainID, _Unpacking] = {}
         self._asked_for: Counter[ChainID] = Counter()
         """The number of callers that need each layer, including those that wait for another caller's unpacking."""
@@ -97,6 +100,9 @@ class LinuxLayerStore:
             finally:
                 del self._under_way[chain_id]
                 own.ended.set()
+
+    def unpacking_ahead(self, blob: Descriptor, diff_id: DiffID) -> contextlib.AbstractAsyncContextManager[None]:
+        return self.early.of_download(blob, diff_id)
 
     async def install(self, directory: str, meta: LayerMeta) -> Layer:
         """Rename a directory with the layer's files in `diff` to its final path. Does nothing if the layer exists."""
@@ -192,7 +198,7 @@ class LinuxLayerStore:
         with as_port_error("unpack"):
             file = os.open(self._places.blob(blob), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            early = await self.early.take(blob, diff_id)
+            early = await self.early.take(blob, diff_id, progress)
             if early is not None:
                 if progress is not None:
                     progress(size := os.fstat(file).st_size, size)

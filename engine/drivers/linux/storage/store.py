@@ -54,7 +54,9 @@ class LinuxStorage:
         self._spreading = Spreading(self.places.new_ground)
         limiter = trio.CapacityLimiter(8)
         self.blobs = LinuxBlobStore(self.places, limiter)
-        self.layers = LinuxLayerStore(self.places, self.workers, limiter, self._spreading, whole=driver == VFS)
+        self.layers = LinuxLayerStore(
+            self.places, self.workers, limiter, self._spreading, self.blobs.growing, whole=driver == VFS
+        )
         self.archives = LinuxImageArchives(self.places, self.blobs, self.layers.early, self.workers, limiter)
         self.files = LinuxFiles(self.workers, id_map, confirm_pid)
         roots = VfsRootFilesystems if driver == VFS else LinuxRootFilesystems

@@ -6,8 +6,11 @@ the layers below it.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
 
 import msgspec
 import trio
@@ -15,6 +18,7 @@ import trio
 from engine.drivers.linux.sandbox.launcher import OnProgress
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.incoming import feed
 from engine.drivers.linux.storage.inheritance import inherit
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
@@ -55,22 +59,33 @@ class Trees:
         DiffID that it must have, if hashed. below: the layer is applied to a copy of this tree ("" for an empty one).
         Raises PortError(INVALID) for a corrupt or malicious archive; nothing is left then."""
         with as_port_error("unpack"):
+            size = os.fstat(blob).st_size
+        async with self._new_directory() as directory, self._workers.limiter:
+            return await self.unpack(
+                blob, directory, expects=expects, hashed=hashed, below=below,
+                on_progress=None if progress is None else lambda done: progress(done, size),
+            )  # fmt: skip
+
+    async def make_from_stream(self, chunks: AsyncIterator[bytes], *, expects: str, hashed: bool) -> Tree:
+        """Like `make`. It does not count against the limit of `Workers`, because the stream may stall."""
+        async with self._new_directory() as directory:
+            fields = _fields(directory, expects, hashed=hashed, below=None)
+            return _tree_of(directory, await feed(self._workers, "unpack_layer", fields, chunks))
+
+    @contextlib.asynccontextmanager
+    async def _new_directory(self) -> AsyncIterator[str]:
+        """Yield a directory with an empty `diff`. It is discarded if the block fails."""
+        with as_port_error("unpack"):
             directory = self._places.new_temporary("layer")
             await trio.to_thread.run_sync(self._spreading.make, directory, DIRECTORY_MODE, limiter=self._limiter)
         try:
             with as_port_error("unpack"):
                 os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
                 os.chmod(f"{directory}/diff", LAYER_ROOT_MODE)
-                size = os.fstat(blob).st_size
-            async with self._workers.limiter:
-                outcome = await self.unpack(
-                    blob, directory, expects=expects, hashed=hashed, below=below,
-                    on_progress=None if progress is None else lambda done: progress(done, size),
-                )  # fmt: skip
+            yield directory
         except BaseException:
             self._places.discard(directory)
             raise
-        return outcome
 
     async def unpack(
         self,
@@ -83,17 +98,8 @@ class Trees:
         on_progress: OnProgress | None = None,
     ) -> Tree:
         """Like `make`, into the empty `diff` of an existing directory."""
-        with as_port_error("unpack"):
-            implied = new_output_file(f"{directory}/{IMPLIED}")
-        fields = {
-            "directory": Bind(f"{directory}/diff", writable=True),
-            "implied": implied,
-            "expects": expects,
-            "hashed": hashed,
-            "below": Bind(below) if below else below,
-        }
-        outcome = await self._workers.run("unpack_layer", fields, stdin=blob, on_progress=on_progress)
-        return Tree(directory=directory, size=outcome["size"], entries=outcome["entries"], diff_id=outcome["diff_id"])
+        fields = _fields(directory, expects, hashed=hashed, below=below)
+        return _tree_of(directory, await self._workers.run("unpack_layer", fields, stdin=blob, on_progress=on_progress))
 
     async def inherit_directories(self, directory: str, lowers: tuple[str, ...]) -> None:
         """Give the directories without an entry in the archive the attributes that they have in `lowers`.
@@ -111,3 +117,20 @@ class Trees:
                 fields = {"directory": Bind(diff, writable=True), "implied": Bind(implied)}
                 await self._workers.run("inherit_directories", {**fields, "lowers": [Bind(lower) for lower in lowers]})
             os.unlink(implied)
+
+
+def _fields(directory: str, expects: str, *, hashed: bool, below: str | None) -> dict[str, Any]:
+    """Return the fields of the task `unpack_layer`, and create its output file."""
+    with as_port_error("unpack"):
+        implied = new_output_file(f"{directory}/{IMPLIED}")
+    return {
+        "directory": Bind(f"{directory}/diff", writable=True),
+        "implied": implied,
+        "expects": expects,
+        "hashed": hashed,
+        "below": Bind(below) if below else below,
+    }
+
+
+def _tree_of(directory: str, outcome: Mapping[str, Any]) -> Tree:
+    return Tree(directory=directory, size=outcome["size"], entries=outcome["entries"], diff_id=outcome["diff_id"])
