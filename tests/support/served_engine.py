@@ -127,6 +127,12 @@ class MemoryRegistry:
         finally:
             self.ended.append(wanted)
 
+    async def blob_range(
+        self, reference: Reference, wanted: Digest, credentials: Credentials | None, start: int, end: int
+    ) -> AsyncIterator[bytes]:
+        await trio.lowlevel.checkpoint()
+        yield self.blobs[wanted][start:end]
+
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
         prefix = f"{reference.repository}:"
         found = (key.removeprefix(prefix) for key in self.manifests if key.startswith(prefix))

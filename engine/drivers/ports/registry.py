@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
@@ -101,6 +101,16 @@ class Registry(Protocol):
         self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
     ) -> AsyncIterator[bytes]:
         """Stream a blob, from `offset` on if the server supports ranges. Not verified here."""
+        ...
+
+    def blob_range(
+        self, reference: Reference, digest: Digest, credentials: Credentials | None, start: int, end: int
+    ) -> AsyncGenerator[bytes, None]:
+        """Stream exactly the bytes of a blob from `start` up to `end`, with one attempt. They are not verified here.
+
+        Raises:
+            PortError: The request failed, or the server did not send this range.
+        """
         ...
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]: ...

@@ -107,6 +107,34 @@ class RegistryClient:
                     raise self._session.translated(error, ask) from error
             await trio.sleep(self._backoff_s[failures - 1])
 
+    async def blob_range(
+        self, reference: Reference, digest: Digest, credentials: Credentials | None, start: int, end: int
+    ) -> AsyncGenerator[bytes, None]:
+        span = f"{start}-{end - 1}"
+        ask = Ask(
+            reference=reference,
+            path=f"/v2/{reference.path}/blobs/{digest}",
+            operation="pull blob",
+            credentials=credentials,
+            headers={"Range": f"bytes={span}"},
+        )
+        remaining = end - start
+        try:
+            async with AsyncExitStack() as stack:
+                response = await self._session.open(stack, ask)
+                content_range = response.headers.get("content-range", "")
+                if response.status_code != 206 or not content_range.startswith(f"bytes {span}/"):
+                    raise PortError(ask.operation, "the registry does not support ranges")
+                async for chunk in response.aiter_raw():
+                    remaining -= len(chunk)
+                    if remaining < 0:
+                        break
+                    yield chunk
+        except httpx.TransportError as error:
+            raise self._session.translated(error, ask) from error
+        if remaining:
+            raise PortError(ask.operation, f"the registry's answer for the range {span} has the wrong length")
+
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
         found: list[str] = []
         path = f"/v2/{reference.path}/tags/list"

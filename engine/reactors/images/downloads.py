@@ -1,8 +1,10 @@
 """Downloads blobs, each only once at a time, even if several pulls need it.
 
 Owns the shared downloads, their limit, their attempts and their resumption. A download is cancelled when the last pull
-that needs it has ended (IMG-30). An interrupted stream continues with Range, also in the next pull after a failure or a
-crash. If a blob that was received in parts has the wrong digest, it is fetched once more as a whole.
+that needs it has ended (IMG-30). A large blob is fetched in ranges (ranges.py).
+
+An interrupted stream continues with Range, also in the next pull after a failure or a crash. If a blob that was
+received in parts has the wrong digest, it is fetched once more as a whole.
 
 Does not know: the purpose of a blob, and how progress is shown.
 """
@@ -13,6 +15,7 @@ import enum
 import logging
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from typing import Any, cast
 
 import trio
@@ -24,6 +27,8 @@ from engine.bulkhead import Bulkhead
 from engine.drivers.ports.registry import Credentials, Registry
 from engine.drivers.ports.storage import BlobStore
 from engine.errors import Fault, PortError
+from engine.reactors.images.ranges import RANGED_BYTES_MIN, read_ranges
+from engine.reactors.images.transfers import first_failure
 
 logger = logging.getLogger("ishmael.images")
 
@@ -54,6 +59,7 @@ class Download:
         self.error: PortError | None = None
         self.watchers = 0
         self.attempt = 1
+        self.has_used_ranges = False
         self.scope = trio.CancelScope()
         self._changed = trio.Event()
 
@@ -155,11 +161,30 @@ class Downloads:
                 download.fail(error)
             except Exception as error:
                 logger.exception("a download failed unexpectedly")
-                download.fail(PortError("pull", str(error) or type(error).__name__))
+                cause = first_failure(error)
+                download.fail(PortError("pull", str(cause) or type(cause).__name__))
             finally:
                 self._forget(download)
 
     async def _fetch(self, download: Download) -> None:
+        digest = download.descriptor.digest
+        anew = False
+        while not await self._blobs.has(digest):
+            begun, attempt = await self._blobs.partial(digest), download.attempt
+            download.received = begun
+            download.enter(Phase.DOWNLOADING)
+            try:
+                await self._ingest(download, begun, in_ranges=not anew)
+            except PortError as error:
+                came_in_parts = begun or download.attempt > attempt or download.has_used_ranges
+                if error.fault is not Fault.INVALID:
+                    await self._again(download, error)
+                elif anew or not came_in_parts:
+                    raise  # the registry's blob itself is wrong
+                anew = error.fault is Fault.INVALID
+
+    async def _ingest(self, download: Download, begun: int, *, in_ranges: bool) -> None:
+        """Store the blob's bytes from `begun` on. Raises PortError."""
         descriptor = download.descriptor
 
         def progress(done: int, _total: int) -> None:
@@ -167,26 +192,35 @@ class Downloads:
             if done >= descriptor.size:
                 download.enter(Phase.VERIFYING)
 
-        anew = False
-        while not await self._blobs.has(descriptor.digest):
-            begun, attempt = await self._blobs.partial(descriptor.digest), download.attempt
-            download.received = begun
-            download.enter(Phase.DOWNLOADING)
+        failure: PortError | None = None
+        async with trio.open_nursery() as nursery:
+            stream = self._stream(download, begun, nursery if in_ranges else None)
             try:
                 await self._blobs.ingest(
-                    self._stream(download, begun), descriptor.digest, size=descriptor.size, progress=progress,
-                    resume=True,
-                )  # fmt: skip
+                    stream, descriptor.digest, size=descriptor.size, progress=progress, resume=True
+                )
             except PortError as error:
-                if error.fault is not Fault.INVALID:
-                    await self._again(download, error)
-                elif anew or not (begun or download.attempt > attempt):
-                    raise  # the registry's blob itself is wrong
-                anew = error.fault is Fault.INVALID
+                failure = error  # raised outside the nursery, which would wrap it in a group
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
 
-    async def _stream(self, download: Download, begun: int) -> AsyncIterator[bytes]:
-        """Yield the blob's bytes from `begun` on as one stream, across interruptions of the connection."""
+    async def _stream(self, download: Download, begun: int, nursery: trio.Nursery | None) -> AsyncIterator[bytes]:
+        """Yield the blob's bytes from `begun` on as one stream, across interruptions of the connection.
+
+        Args:
+            nursery: For the requests of ranges; None to use a single connection.
+        """
         offset, size = begun, download.descriptor.size
+        if nursery is not None and size - offset >= RANGED_BYTES_MIN:
+            fetch = partial(
+                self._registry.blob_range, download.reference, download.descriptor.digest, download.credentials
+            )
+            async with aclosing(read_ranges(fetch, offset, size, nursery)) as ranges:
+                async for chunk in ranges:
+                    download.has_used_ranges = True
+                    offset += len(chunk)
+                    yield chunk
         while offset < size:
             broken = PortError("pull", "unexpected EOF", retriable=True)
             try:
