@@ -113,3 +113,14 @@ async def test_a_cancelled_pull_leaves_no_files_and_no_worker(tmp_path: Path) ->
             nursery.cancel_scope.cancel()
         assert early_files(engine) == []
         assert not engine.storage.workers.at_work
+
+
+async def test_a_load_does_not_wait_for_a_stalled_pull_of_the_same_layer(tmp_path: Path) -> None:
+    registry = PausingRegistry()
+    async with running_engine(tmp_path, registry_port=registry) as engine, trio.open_nursery() as nursery:
+        nursery.start_soon(engine.lines, "POST", PULL)
+        await wait_for_early_file(engine)
+        with trio.fail_after(60):
+            lines = await engine.lines("POST", "/images/load", IMAGE.oci_archive("docker.io/library/other:1"))
+        assert "error" not in lines[-1]
+        registry.resumed.set()

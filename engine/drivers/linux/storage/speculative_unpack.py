@@ -42,7 +42,8 @@ class Guess(Protocol):
 
 
 class _Guess:
-    def __init__(self) -> None:
+    def __init__(self, download: GrowingBlob | None = None) -> None:
+        self.download = download
         self.ended = trio.Event()
         self.diff_id = ""
         self.tree: Tree | None = None
@@ -81,6 +82,8 @@ class EarlyLayers:
         guess = self._guesses.get(blob)
         if guess is None:
             return None
+        if guess.download is not None and not guess.download.is_verified:
+            return None  # The caller has the blob from elsewhere, and must not wait for a registry.
         guess.progress = progress
         await guess.ended.wait()
         if guess.diff_id != diff_id:
@@ -127,7 +130,7 @@ class EarlyLayers:
 
     async def _offer_download(self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID) -> None:
         """Return if the download or the unpacking fails. Otherwise keep the tree until this task is cancelled."""
-        guess = self._guesses[blob.digest] = _Guess()
+        guess = self._guesses[blob.digest] = _Guess(download)
         try:
             guess.tree = await self._unpack_download(download, blob, diff_id, guess)
             await download.ended.wait()
