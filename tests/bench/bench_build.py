@@ -4,16 +4,23 @@ Both engines build in turns with the same `docker buildx build`, whose own time 
 an image each time. dockerd is Debian's, with a bridge and no firewall; each engine has its own network namespace. The
 output is medians in seconds for Ishmael and dockerd, and their ratio: first the time until the client has ended, then
 the processor time of the engine. WORD chooses rows: `steps` or `context`.
+
+The word `goals` measures three other things and prints each ratio beside its goal: a rebuild after one edit, a cached
+build on the classic endpoint, and a pull from a throttled registry. `edit`, `classic` and `pull` choose one of them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import http.client
+import io
 import os
 import shutil
+import socket
 import statistics
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -21,13 +28,31 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.bench.throttled_registry import throttled_registry
 from tests.support.buildx import PLUGINS
+from tests.support.dockerd import running_dockerd
 from tests.support.engine import running_engine
-from tests.support.images import busybox_image
-from tests.support.registry import TOOLS, tool
+from tests.support.images import busybox_image, image_of, layer_of
+from tests.support.neighbour_host import standing_in
+from tests.support.registry import tool
 
 NAMESPACE = "ishmael-bench-build"
 FILES, FILE_BYTES = 20_000, 10_000
+EDITED_CONTEXT_FILES = 24_000
+LAYER_FILES, LAYER_FILE_BYTES = 5_000, 100_000
+REGISTRY_BYTES_PER_S = 50_000_000
+TEN_STEPS = """FROM busybox
+WORKDIR /app
+COPY d0/f0 /first
+RUN echo a > a
+COPY d1/f1 .
+RUN cp f1 b
+COPY . src
+RUN ls src > c
+COPY d2 two
+RUN rm -r two
+RUN cat a c
+"""
 NUMBERS = count()
 """Numbers for steps that are not in any cache."""
 
@@ -44,6 +69,8 @@ class Peer:
 
     def __init__(self, name: str, host: str, config: Path, namespace: str) -> None:
         self.name = name
+        self.namespace = namespace
+        self._socket_path = host.removeprefix("unix://")
         self._network = os.stat(f"/run/netns/{namespace}").st_ino
         (config / "cli-plugins").mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):
@@ -70,12 +97,29 @@ class Peer:
                     ticks += sum(map(int, fields[11:15]))
         return ticks / os.sysconf("SC_CLK_TCK")
 
-    def build(self, folder: Path, *options: str) -> Cost:
+    def measure(self, action: Callable[[], object]) -> Cost:
         os.sync()  # what the last build and the changes of the context have left to write
         before, begun = self.cpu_s(), time.perf_counter()
-        done = self.docker("buildx", "build", "--progress=plain", "-t", "bench", *options, str(folder))
-        assert done.returncode == 0, f"{self.name}: {done.stderr[-2000:]}"
+        action()
         return Cost(time.perf_counter() - begun, self.cpu_s() - before)
+
+    def command(self, *arguments: str) -> None:
+        done = self.docker(*arguments)
+        assert done.returncode == 0, f"{self.name}: {done.stderr[-2000:]}"
+
+    def build(self, folder: Path, *options: str) -> Cost:
+        return self.measure(
+            lambda: self.command("buildx", "build", "--progress=plain", "-t", "bench", *options, str(folder))
+        )
+
+    def build_classic(self, archive: bytes) -> None:
+        """Build with `POST /build`, without a client's start-up time."""
+        with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.connect(self._socket_path)
+            connection.request("POST", "/v1.41/build?t=classic&networkmode=none", archive)
+            output = connection.getresponse().read()
+        assert b"Successfully tagged" in output, f"{self.name}: {output[-2000:]!r}"
 
 
 def steps(folder: Path, *, fresh: bool = True) -> Path:
@@ -132,30 +176,96 @@ def measures(work: Path, word: str = "") -> Iterator[tuple[str, Callable[[Peer],
     yield "a context of 20 files, 200 MB", anew(few)
 
 
+def in_turns(peers: list[Peer], rounds: int, measure: Callable[[Peer], Cost]) -> list[Cost]:
+    """Return the median cost for each engine. They take turns in going first."""
+    costs: dict[Peer, list[Cost]] = {peer: [] for peer in peers}
+    for number in range(rounds):
+        for peer in reversed(peers) if number % 2 else peers:
+            costs[peer].append(measure(peer))
+    return [Cost(*map(statistics.median, zip(*costs[peer], strict=True))) for peer in peers]
+
+
+def print_row(what: str, ours: Cost, theirs: Cost) -> None:
+    row = [what]
+    for our_time, their_time in zip(ours, theirs, strict=True):
+        row += [f"{our_time:.3f}", f"{their_time:.3f}", f"{their_time / max(our_time, 0.001):.1f} ×"]
+    print(f"| {' | '.join(row)} |", flush=True)
+
+
+def measure_edit(peers: list[Peer], work: Path, rounds: int) -> None:
+    """Build a large context once from nothing, and again after each edit of one file."""
+    folder = context(work / "edited", EDITED_CONTEXT_FILES, FILE_BYTES)
+    in_turns(peers, 1, lambda peer: peer.build(context(work / "warm-up", 1, 1)))
+    cold, their_cold = in_turns(peers, 1, lambda peer: peer.build(folder))
+    print_row(f"a context of {EDITED_CONTEXT_FILES:,} files, cold", cold, their_cold)
+
+    def rebuild(peer: Peer) -> Cost:
+        (folder / "d100/f100").write_bytes(os.urandom(FILE_BYTES + next(NUMBERS)))
+        return peer.build(folder)
+
+    ours, theirs = in_turns(peers, rounds, rebuild)
+    print_row("the same, one file edited", ours, theirs)
+    print(f"edit: {theirs.wall / ours.wall:.2f} times as fast as dockerd (goal: 5)")
+    print(f"edit: {ours.wall / cold.wall:.2f} of the cold build (goal: at most 0.25)", flush=True)
+
+
+def measure_classic(peers: list[Peer], work: Path, rounds: int) -> None:
+    folder = context(work / "classic", 30, FILE_BYTES)
+    (folder / "Dockerfile").write_text(TEN_STEPS)
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.add(folder, ".")
+
+    def build(peer: Peer) -> Cost:
+        return peer.measure(lambda: peer.build_classic(archive.getvalue()))
+
+    in_turns(peers, 1, build)
+    ours, theirs = in_turns(peers, 10 * rounds, build)
+    print_row("ten steps, all cached, classic endpoint", ours, theirs)
+    print(f"classic: {theirs.wall / ours.wall:.2f} times as fast as dockerd (goal: above 1)", flush=True)
+
+
+def measure_pull(peers: list[Peer], work: Path, rounds: int) -> None:
+    """Pull one gzip layer of random bytes. There is one round, because the throttle sets most of the time."""
+    files = {f"d{number % 200}/f{number}": os.urandom(LAYER_FILE_BYTES) for number in range(LAYER_FILES)}
+    image = image_of(layer_of(dict(sorted(files.items()))))
+    del files
+    layer = max(image.blobs, key=lambda digest: len(image.blobs[digest]))
+
+    def pull(peer: Peer) -> Cost:
+        with throttled_registry(peer.namespace, image, REGISTRY_BYTES_PER_S) as address:
+            return peer.measure(lambda: peer.command("pull", f"{address}/large"))
+
+    with throttled_registry(NAMESPACE, image, REGISTRY_BYTES_PER_S) as address, standing_in(NAMESPACE):
+        download_s = download_time_s(address, f"/v2/large/blobs/{layer}")
+    ours, theirs = in_turns(peers, 1, pull)
+    print_row(f"pull of {len(image.blobs[layer]) / 1e6:.0f} MB, download alone {download_s:.2f}", ours, theirs)
+    our_ratio, their_ratio = ours.wall / download_s, theirs.wall / download_s
+    print(f"pull: {our_ratio:.2f} times the download (goal: at most 1.15; dockerd: {their_ratio:.2f})", flush=True)
+
+
+def download_time_s(address: str, path: str) -> float:
+    begun = time.perf_counter()
+    with contextlib.closing(http.client.HTTPConnection(address)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        while response.read(1 << 20):
+            pass
+    return time.perf_counter() - begun
+
+
+GOALS = {"classic": measure_classic, "edit": measure_edit, "pull": measure_pull}
+
+
 @contextlib.contextmanager
 def dockerd(directory: Path) -> Iterator[str]:
-    """Debian's dockerd, with its own containerd and network. Yields its address."""
-    for words in (("add", NAMESPACE), ("exec", NAMESPACE, "ip", "link", "set", "lo", "up")):
-        subprocess.run(("ip", "netns", *words), check=True)
-    host = f"unix://{directory}/docker.sock"
-    libraries = ":".join(str(path) for path in (TOOLS.parent / "lib").glob("*-linux-gnu"))
-    environment = {**os.environ, "PATH": f"{TOOLS}:{os.environ['PATH']}:/usr/sbin", "LD_LIBRARY_PATH": libraries}
-    command = [
-        "nsenter", f"--net=/run/netns/{NAMESPACE}", "unshare", "-m", tool("dockerd"), "-H", host,
-        "--data-root", str(directory / "data"), "--exec-root", str(directory / "exec"),
-        "--pidfile", str(directory / "pid"), "--iptables=false", "--ip6tables=false",
-    ]  # fmt: skip
-    with (directory / "log").open("wb") as log:
-        process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    """Debian's dockerd, with its own network namespace and its default bridge. Yields its address."""
+    subprocess.run(("ip", "netns", "add", NAMESPACE), check=True)
     try:
-        deadline = time.monotonic() + 60
-        while Peer("dockerd", host, directory / "config", NAMESPACE).docker("version").returncode:
-            assert process.poll() is None and time.monotonic() < deadline, (directory / "log").read_text()[-3000:]
-            time.sleep(0.2)
-        yield host
+        subprocess.run(("ip", "-n", NAMESPACE, "link", "set", "lo", "up"), check=True)
+        with running_dockerd(NAMESPACE, directory, "--bridge="):
+            yield f"unix://{directory}/docker.sock"
     finally:
-        process.terminate()
-        process.wait(60)
         subprocess.run(("ip", "netns", "delete", NAMESPACE), check=False)
 
 
@@ -171,16 +281,15 @@ def main(rounds: int, word: str = "") -> None:
                 Peer("dockerd", host, work / "dockerd" / "config", NAMESPACE),
             ]
             peers[1].docker("load", "-i", str(archive))
-            for what, one in (each for each in measures(work, word) if word in each[0]):
-                costs: dict[str, list[Cost]] = {peer.name: [] for peer in peers}
-                for number in range(rounds + 1):  # the first round is not counted
-                    for peer in peers if number % 2 else reversed(peers):
-                        costs[peer.name].append(one(peer))
-                row = [what]
-                for field in (0, 1):
-                    ours, theirs = (statistics.median(cost[field] for cost in costs[peer.name][1:]) for peer in peers)
-                    row += [f"{ours:.2f}", f"{theirs:.2f}", f"{theirs / max(ours, 0.01):.1f} ×"]
-                print(f"| {' | '.join(row)} |", flush=True)
+            for name, measure_goal in GOALS.items():
+                if word in (name, "goals"):
+                    measure_goal(peers, work, rounds)
+            if word in (*GOALS, "goals"):
+                return
+            for what, measure in measures(work, word):
+                if word in what:
+                    in_turns(peers, 1, measure)  # not counted
+                    print_row(what, *in_turns(peers, rounds, measure))
     finally:
         shutil.rmtree(work, ignore_errors=True)
 
