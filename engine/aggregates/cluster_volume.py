@@ -6,7 +6,7 @@ Its status and its publications say which call of the plugin is due: docs/design
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import ClassVar, assert_never
 
 import msgspec
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
 from engine.aggregates.values.cluster import NodeID, check_version, refused
 from engine.aggregates.values.cluster_volume import VolumeInfo, VolumeSettings
+from engine.aggregates.values.sealed import EncryptedValue
 
 
 class PublishState(enum.Enum):
@@ -60,6 +61,7 @@ class CreateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
     BEGINS: ClassVar[bool] = True
     settings: VolumeSettings
+    secrets: EncryptedValue | None = None
 
 
 class UpdateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
@@ -69,6 +71,7 @@ class UpdateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 class ReportProvisioned(ClusterVolumeCommand, frozen=True, kw_only=True):
     info: VolumeInfo
+    secrets: EncryptedValue | None = None
 
 
 class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
@@ -111,6 +114,7 @@ class ClusterVolumeCreated(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "cluster_volume.created"
     at: int
     settings: VolumeSettings
+    secrets: EncryptedValue | None = None
 
 
 class ClusterVolumeUpdated(Event, frozen=True, kw_only=True):
@@ -123,6 +127,7 @@ class ClusterVolumeProvisioned(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "cluster_volume.provisioned"
     at: int
     info: VolumeInfo
+    secrets: EncryptedValue | None = None
 
 
 class ClusterVolumeFailed(Event, frozen=True, kw_only=True):
@@ -189,7 +194,8 @@ TRANSITIONS: dict[tuple[ClusterVolumeStatus, type[Event]], tuple[ClusterVolumeSt
 
 class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
     """info: None until the plugin has created it. error: of its creation or deletion. version: counts the changes by
-    users. serial: of the newest publication."""
+    users. serial: of the newest publication. settings_secrets, info_secrets: the complete values, if these
+    have placeholders."""
 
     id: str
     status: ClusterVolumeStatus = ClusterVolumeStatus.ABSENT
@@ -201,6 +207,18 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 0
     created_at: int = 0
     updated_at: int = 0
+    settings_secrets: EncryptedValue | None = None
+    info_secrets: EncryptedValue | None = None
+
+    def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ClusterVolumeState:
+        """Return the state with its complete options, mount flags and context. It must not enter the log."""
+        settings, info = self.settings, self.info
+        if self.settings_secrets is not None:
+            created = msgspec.json.decode(decrypt(self.settings_secrets), type=VolumeSettings)
+            settings = replace(created, spec=replace(created.spec, availability=settings.spec.availability))
+        if self.info_secrets is not None:
+            info = msgspec.json.decode(decrypt(self.info_secrets), type=VolumeInfo)
+        return replace(self, settings=settings, info=info, settings_secrets=None, info_secrets=None)
 
     @property
     def name(self) -> str:
@@ -218,12 +236,14 @@ def evolve(state: ClusterVolumeState, event: ClusterVolumeEvent) -> ClusterVolum
     state = replace(state, status=row[0], updated_at=event.at)
     match event:
         case ClusterVolumeCreated():
-            return replace(state, settings=event.settings, created_at=event.at, version=1)
+            return replace(
+                state, settings=event.settings, settings_secrets=event.secrets, created_at=event.at, version=1
+            )
         case ClusterVolumeUpdated():
             spec = replace(state.settings.spec, availability=event.availability)
             return replace(state, settings=replace(state.settings, spec=spec), version=state.version + 1)
         case ClusterVolumeProvisioned():
-            return replace(state, info=event.info, error="")
+            return replace(state, info=event.info, info_secrets=event.secrets, error="")
         case ClusterVolumeFailed():
             return replace(state, error=event.error)
         case PublicationChanged(publication=changed):
@@ -251,7 +271,7 @@ ClusterVolumeCommands = (
 def decide(state: ClusterVolumeState, command: ClusterVolumeCommands) -> tuple[Event, ...]:
     at = command.at
     if isinstance(command, CreateClusterVolume):
-        return (ClusterVolumeCreated(at=at, settings=command.settings),)
+        return (ClusterVolumeCreated(at=at, settings=command.settings, secrets=command.secrets),)
     if state.status in (_V.ABSENT, _V.REMOVED):
         raise Rejected(Reason.NOT_FOUND, f"volume {state.id} not found")
     match command:
@@ -261,7 +281,7 @@ def decide(state: ClusterVolumeState, command: ClusterVolumeCommands) -> tuple[E
             check_version(state.version, command.version)
             return (ClusterVolumeUpdated(at=at, availability=command.availability),)
         case ReportProvisioned():
-            return () if state.info else (ClusterVolumeProvisioned(at=at, info=command.info),)
+            return () if state.info else (ClusterVolumeProvisioned(at=at, info=command.info, secrets=command.secrets),)
         case ReportProvisionFailed(error=error):
             return (
                 () if state.status is _V.READY or error == state.error else (ClusterVolumeFailed(at=at, error=error),)

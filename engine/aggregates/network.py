@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
+from engine.aggregates.values import network_secrets
 from engine.aggregates.values.bridge_options import default_gateway
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
@@ -26,6 +27,7 @@ from engine.aggregates.values.network_drivers import (
     OVERLAY,
     NetworkDriver,
 )
+from engine.aggregates.values.sealed import Decrypt, EncryptedValue
 from engine.aggregates.values.subnet import Pool, by_family, first_free, mac_address, next_in_pools
 
 
@@ -41,7 +43,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     """The settings of a network. driver: bridge, macvlan, ipvlan, host, null or another. driver_facts: the record of
     another one. ipam_driver, options: Docker's names. config_only: the network only holds settings for other networks;
     its pools stay as requested, and no subnet is chosen. config_from: the name of the network that these settings were
-    copied from, or "". of_swarm: this node's copy of a network of its cluster. ingress: that of the routing mesh."""
+    copied from, or "". of_swarm: this node's copy of a network of its cluster. ingress: that of the routing mesh.
+    secrets: the complete `ipam_options` and `options`, if these have placeholders (network_secrets.py)."""
 
     name: str
     driver: str
@@ -59,6 +62,25 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     driver_facts: NetworkDriver | None = None
     of_swarm: bool = False
     ingress: bool = False
+    secrets: EncryptedValue | None = None
+
+    def split_secrets(self) -> tuple[NetworkSettings, bytes]:
+        """Return the settings with masked options, and the value to encrypt as `secrets`; b"" if nothing is secret."""
+        ipam_options = self.ipam_options and network_secrets.masked(self.ipam_options)
+        public = replace(self, ipam_options=ipam_options, options=network_secrets.masked(self.options))
+        return public, b"" if public == self else msgspec.json.encode((self.ipam_options or {}, self.options))
+
+    def opened(self, decrypt: Decrypt) -> NetworkSettings:
+        """Return the settings with their complete options. They must not enter the log."""
+        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+            return self
+        ipam_options, options = msgspec.json.decode(plain, type=tuple[dict[str, str], dict[str, str]])
+        return replace(
+            self,
+            ipam_options=self.ipam_options and network_secrets.unmasked(self.ipam_options, ipam_options),
+            options=network_secrets.unmasked(self.options, options),
+            secrets=None,
+        )
 
     @property
     def scope(self) -> str:

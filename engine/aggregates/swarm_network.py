@@ -18,6 +18,7 @@ from engine.aggregates.network import NetworkSettings
 from engine.aggregates.values.cluster import NodeID, refused
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import DEFAULT_IPAM
+from engine.aggregates.values.sealed import EncryptedValue
 from engine.aggregates.values.subnet import Pool
 
 
@@ -52,10 +53,11 @@ class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """The network's plugins have answered. options: what its driver adds."""
+    """The network's plugins have answered. options: what its driver adds. secrets: replaces the settings'."""
 
     pools: tuple[Pool, ...]
     options: Mapping[str, str] = {}
+    secrets: EncryptedValue | None = None
 
 
 class ReportGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
@@ -99,6 +101,7 @@ class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "swarm_network.pools_assigned"
     pools: tuple[Pool, ...]
     options: Mapping[str, str] = {}
+    secrets: EncryptedValue | None = None
 
 
 class GuestChanged(Event, frozen=True, kw_only=True):
@@ -191,7 +194,12 @@ def evolve(state: SwarmNetworkState, event: SwarmNetworkEvent) -> SwarmNetworkSt
             state = replace(state, created_at=event.at, settings=event.settings, vni=event.vni)
             return replace(state, awaits_plugins=event.awaits_plugins)
         case SwarmPoolsAssigned():
-            settings = replace(state.settings, pools=event.pools, options={**state.settings.options, **event.options})
+            settings = replace(
+                state.settings,
+                pools=event.pools,
+                options={**state.settings.options, **event.options},
+                secrets=event.secrets or state.settings.secrets,
+            )
             return replace(state, settings=settings, awaits_plugins=False)
         case GuestChanged():
             guests = {**state.guests, event.container_id: event.guest}
@@ -219,7 +227,11 @@ def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Eve
                 raise refused("FailedPrecondition", f"network {state.id} is in use by container {container_id}")
         return (SwarmNetworkRemoved(name=state.name, error=command.error),)
     if isinstance(command, AssignSwarmPools):
-        return (SwarmPoolsAssigned(pools=command.pools, options=command.options),) if state.awaits_plugins else ()
+        return (
+            (SwarmPoolsAssigned(pools=command.pools, options=command.options, secrets=command.secrets),)
+            if state.awaits_plugins
+            else ()
+        )
     if not state.settings.attachable:
         words = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
         raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {words}")

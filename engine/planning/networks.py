@@ -23,6 +23,7 @@ from engine.aggregates.values.network_drivers import (
     Available,
     NetworkDriver,
 )
+from engine.aggregates.values.sealed import Decrypt
 from engine.aggregates.values.subnet import AddressPool, Pool
 from engine.config.daemon import DaemonConfig
 from engine.planning import config_networks
@@ -48,11 +49,13 @@ class NewNetworks:
         *,
         host_routes: Sequence[str],
         host_id: str,
+        decrypt: Decrypt,
     ) -> None:
         self._networks = networks
         self._daemon = daemon
         self._host_routes = tuple(host_routes)
         self._host_id = host_id
+        self._decrypt = decrypt
 
     def check(self, body: CreateNetworkBody) -> None:
         """Make the checks that need no subnet. Raises Rejected."""
@@ -69,7 +72,11 @@ class NewNetworks:
     def configured(self, body: CreateNetworkBody) -> CreateNetworkBody:
         """Return the request with the settings of its configuration network, if it names one. Raises Rejected."""
         source = config_networks.source_of(body)
-        return config_networks.configured(body, self._config_network(source).settings) if source else body
+        return (
+            config_networks.configured(body, self._config_network(source).settings.opened(self._decrypt))
+            if source
+            else body
+        )
 
     def settings(self, body: CreateNetworkBody, available: Available = BUILT_IN) -> NetworkSettings:
         """Return the settings for a body that `check` accepted. Raises Rejected."""

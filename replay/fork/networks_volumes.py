@@ -74,7 +74,9 @@ def _create_network(asked: argparse.Namespace, scene: Scene) -> Iterator[Transac
     if asked.ipv6 and not any(":" in subnet for subnet in asked.subnet):
         words = "--ipv6 without an IPv6 subnet takes one of the host's own, which is not in the log: give a --subnet"
         raise Rejected(Reason.INVALID, words)
-    planning = NewNetworks(scene.branch.views().networks, DaemonConfig(), host_routes=(), host_id="")
+    planning = NewNetworks(
+        scene.branch.views().networks, DaemonConfig(), host_routes=(), host_id="", decrypt=lambda _: None
+    )
     body = CreateNetworkBody(
         name=asked.name,
         driver=asked.driver,

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sqlite3
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -60,6 +62,41 @@ def test_containers_talk_over_a_plugins_network_with_a_plugins_addresses(engine:
     assert "default via 10.77.0.100" in seen and "10.5.0.0/16 via 10.4.0.1" in seen and "from 10.77.0.7" in seen
     assert "address 10.77.0.7 exists" in refusal(engine, "run", "--network=net", "--ip=10.77.0.7", "busybox")
     assert "10.77.0.7" in engine.replay("log", "net").stdout
+
+
+def files_with(engine: Engine, secret: str) -> list[Path]:
+    paths = (*engine.data_root.glob("*.db*"), *engine.data_root.glob("cluster/**/*"), engine.log)
+    return [path for path in paths if path.is_file() and secret.encode() in path.read_bytes()]
+
+
+def test_options_for_plugins_are_encrypted_until_their_network_is_removed(engine: Engine, wire: Wire) -> None:
+    def network_keys() -> list[object]:
+        with closing(sqlite3.connect(engine.data_root / "keys.db")) as keys:
+            return keys.execute("SELECT owner FROM keys WHERE owner LIKE 'network:%'").fetchall()
+
+    options = ("--ipam-driver=wire", "-o", "token=swordfish1", "--ipam-opt", "token=swordfish2")
+    engine.cli("network", "create", "--config-only", *options, "template")
+    engine.cli("network", "create", "-d", "wire", "--config-from=template", "net")
+    engine.cli("create", "--name=web", "--network=name=net,driver-opt=token=swordfish3", *SERVE)
+    engine.restart()
+    engine.cli("start", "web")
+    assert wire.asked("CreateNetwork")[0]["Options"]["com.docker.network.generic"] == {"token": "swordfish1"}
+    assert wire.asked("RequestPool")[0]["Options"] == {"token": "swordfish2"}
+    assert wire.asked("CreateEndpoint")[-1]["Options"]["token"] == "swordfish3"
+    engine.cli("network", "disconnect", "net", "web")
+    engine.cli("network", "connect", "--driver-opt=token=swordfish4", "net", "web")
+    assert wire.asked("CreateEndpoint")[-1]["Options"]["token"] == "swordfish4"
+    network, endpoints = (
+        engine.json("/networks/net"),
+        engine.json("/containers/web/json")["NetworkSettings"]["Networks"],
+    )
+    shown = (network["Options"], network["IPAM"]["Options"], endpoints["net"]["DriverOpts"])
+    assert [options["token"] for options in shown] == ["swordfish1", "swordfish2", "swordfish4"]
+    assert files_with(engine, "swordfish") == []
+    engine.cli("rm", "-f", "web")
+    engine.cli("network", "rm", "net")
+    engine.cli("network", "rm", "template")
+    engine.wait_for(lambda: not network_keys())
 
 
 def test_a_bridge_takes_both_families_from_a_plugin(engine: Engine, wire: Wire) -> None:
@@ -194,13 +231,24 @@ def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire
             ("both", ("--ipam-driver=wire", "--subnet=10.79.0.0/24")),
         ):
             wire.methods["GetCapabilities"] = lambda _: {"Scope": scope.replace("both", "global")}
-            wire.methods |= {"AllocateNetwork": lambda _: {"Options": {"vlan": "7"}}, "FreeNetwork": lambda _: {}}
-            engine.cli("network", "create", "-d", "wire", "--attachable", *flags, scope)
-            service = ("--no-resolve-image", "--stop-signal=KILL", f"--name={scope}", f"--network={scope}")
+            wire.methods |= {"AllocateNetwork": lambda _: {"Options": {"vlan": "marlin7"}}, "FreeNetwork": lambda _: {}}
+            engine.cli("network", "create", "-d", "wire", "--attachable", "-o", "token=marlin1", *flags, scope)
+            service = (
+                "--no-resolve-image",
+                "--stop-signal=KILL",
+                f"--name={scope}",
+                f"--network=name={scope},driver-opt=token=marlin2",
+            )
             engine.cli("service", "create", "-d", *service, *SERVE)
             ask = f"for i in $(seq 200); do timeout 2 wget -qO- {scope}/passwd && break; sleep 0.2; done"
             assert "root" in engine.out("run", "--rm", f"--network={scope}", "busybox", "sh", "-c", ask)
-        assert wire.asked("CreateNetwork")[-1]["Options"]["com.docker.network.generic"] == {"vlan": "7"}
+        assert wire.asked("CreateNetwork")[-1]["Options"]["com.docker.network.generic"] == {
+            "vlan": "marlin7",
+            "token": "marlin1",
+        }
+        assert wire.asked("AllocateNetwork")[-1]["Options"] == {"token": "marlin1"}
+        assert "marlin2" in [request["Options"].get("token") for request in wire.asked("CreateEndpoint")]
+        assert files_with(engine, "marlin") == []
         for name in ("global", "both"):
             freed = {"NetworkID": engine.json(f"/networks/{name}")["Id"]}
             engine.cli("service", "rm", name)

@@ -6,9 +6,11 @@ from collections.abc import Mapping
 
 import msgspec
 from msgspec import field
+from msgspec.structs import replace
 
 from engine.aggregates.values.config import Value
 from engine.aggregates.values.service import Count, Empty
+from engine.aggregates.values.volume_secrets import PLACEHOLDER
 
 
 class MountVolume(Value, frozen=True, kw_only=True):
@@ -75,6 +77,15 @@ class VolumeSettings(Value, frozen=True, kw_only=True):
         """plugin: a name with its tag."""
         return plugin in (self.driver, f"{self.driver}:latest")
 
+    def masked(self) -> VolumeSettings:
+        """Return the settings with a placeholder for each option and mount flag, which may be credentials."""
+        mode = self.spec.access_mode
+        if mode.mount_volume is not None:
+            flags = (PLACEHOLDER,) * len(mode.mount_volume.mount_flags)
+            mode = replace(mode, mount_volume=replace(mode.mount_volume, mount_flags=flags))
+        options = dict.fromkeys(self.driver_opts, PLACEHOLDER)
+        return replace(self, driver_opts=options, spec=replace(self.spec, access_mode=mode))
+
 
 class VolumeInfo(Value, frozen=True, kw_only=True):
     """What a plugin has created. volume_id: its own. accessible_topology: empty for everywhere."""
@@ -83,6 +94,10 @@ class VolumeInfo(Value, frozen=True, kw_only=True):
     volume_context: Mapping[str, str] = {}
     volume_id: str = field(default="", name="VolumeID")
     accessible_topology: tuple[Topology, ...] = ()
+
+    def masked(self) -> VolumeInfo:
+        """Return it with a placeholder for each value of the context, in which plugins repeat the options."""
+        return replace(self, volume_context=dict.fromkeys(self.volume_context, PLACEHOLDER))
 
 
 class CsiVolume(msgspec.Struct, frozen=True, kw_only=True):

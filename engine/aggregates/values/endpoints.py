@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.values.config import EndpointConfig
+from engine.aggregates.values.sealed import Decrypt, EncryptedValue
 
 
 class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, order=True):
@@ -86,8 +88,17 @@ class PortRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container's request to be on a network. `name`: as the user gave it, or the network's own. `network_id`: ""
     until the container has joined. Before that, the attachment follows the name; afterwards it stays with that network,
-    as in moby (getNetworkID). `config`: the user's EndpointConfig."""
+    as in moby (getNetworkID). `config`: the user's EndpointConfig. `secrets`: its complete `driver_opts`, if they have
+    placeholders (network_secrets.py)."""
 
     name: str
     network_id: str = ""
     config: EndpointConfig = EndpointConfig()
+    secrets: EncryptedValue | None = None
+
+    def opened(self, decrypt: Decrypt) -> NetworkAttachment:
+        """Return the attachment with its complete options. It must not enter the log."""
+        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+            return self
+        config = replace(self.config, driver_opts=msgspec.json.decode(plain, type=dict[str, str]))
+        return replace(self, config=config, secrets=None)

@@ -6,7 +6,7 @@ Source: Engine API `ServiceSpec`; the defaults are those of swarmkit api/default
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, ClassVar, NewType
 
 import msgspec
@@ -393,6 +393,12 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
         driver = replace(self.task_template.log_driver or DriverConfig(), options=options)
         return replace(self, task_template=replace(self.task_template, log_driver=driver))
 
+    def with_network_options(self, options: Iterable[Mapping[str, str]]) -> ServiceSpec:
+        """options: the `driver_opts` of each network, in order."""
+        pairs = zip(self.task_template.networks, options, strict=True)
+        networks = tuple(replace(network, driver_opts=driver_opts) for network, driver_opts in pairs)
+        return replace(self, task_template=replace(self.task_template, networks=networks))
+
     def with_container(self, container: ContainerSpec) -> ServiceSpec:
         return replace(self, task_template=replace(self.task_template, container_spec=container))
 
@@ -401,13 +407,14 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A spec as the log has it. env: the environment, a JSON list. Revisions of a service with equal environments share
     one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry. log_secrets:
     the secret options of the log driver, a JSON object, shared like `env`. mount_secrets: the same for the
-    options of volumes (volume_secrets.py)."""
+    options of volumes (volume_secrets.py). network_secrets: and for those of endpoints."""
 
     spec: ServiceSpec
     env: EncryptedValue | None = None
     auth: EncryptedValue | None = None
     log_secrets: EncryptedValue | None = None
     mount_secrets: EncryptedValue | None = None
+    network_secrets: EncryptedValue | None = None
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ServiceSpec:
         """Return the spec with its environment and its secret options."""
@@ -420,6 +427,9 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.mount_secrets is not None:
             mounts = joined_mounts(spec.container.mounts, decrypt(self.mount_secrets))
             spec = spec.with_container(replace(spec.container, mounts=mounts))
+        if self.network_secrets is not None:
+            options = msgspec.json.decode(decrypt(self.network_secrets), type=list[dict[str, str]])
+            spec = spec.with_network_options(options)
         return spec
 
 

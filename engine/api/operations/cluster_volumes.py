@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.cluster_catalog import CLUSTER_VOLUME
-from engine.aggregates.cluster_volume import ClusterVolumeState, RemoveClusterVolume, UpdateClusterVolume
-from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.cluster_volume import (
+    ClusterVolumeState,
+    CreateClusterVolume,
+    RemoveClusterVolume,
+    UpdateClusterVolume,
+)
+from engine.aggregates.decider import Command, Reason, Rejected
 from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.cluster_volume import ClusterVolumeSpec, VolumeSettings
 from engine.aggregates.values.config import Value
@@ -41,7 +47,7 @@ class ClusterVolumes:
     def listed(self, filters: Filters) -> list[dict[str, object]]:
         """None counts as dangling, because scripts remove those."""
         return [
-            _shape(each)
+            _shape(each.opened(self._manager.open))
             for each in self._volumes
             if filters.match_name(each.name)
             and filters.exact("driver", each.settings.driver)
@@ -54,7 +60,7 @@ class ClusterVolumes:
         return self._volumes.get(reference) or next((each for each in self._volumes if each.name == reference), None)
 
     def inspect(self, reference: str) -> dict[str, object]:
-        return _shape(self._volumes.find(reference))
+        return _shape(self._volumes.find(reference).opened(self._manager.open))
 
     async def create(self, body: CreateVolumeBody) -> dict[str, object]:
         context, settings = self._context, decode_json(msgspec.json.encode(body), VolumeSettings)
@@ -63,13 +69,18 @@ class ClusterVolumes:
         if not any(map(settings.is_of, context.ports.swarm().storage.plugins())):
             words = f'CSI plugin "{settings.driver}" not found: a cluster volume needs its plugin on every manager'
             raise Rejected(Reason.NOT_FOUND, words)
-        await self._manager.execute(*commands, cause=cause_of(request))
+        await self._manager.execute(*map(self._encrypted, commands), cause=cause_of(request))
         return self.inspect(volume_id)
+
+    def _encrypted(self, command: Command) -> Command:
+        if not isinstance(command, CreateClusterVolume) or (public := command.settings.masked()) == command.settings:
+            return command
+        return replace(command, settings=public, secrets=self._manager.seal(msgspec.json.encode(command.settings)))
 
     async def update(self, reference: str, version: int) -> None:
         """Clients send the whole spec, of which only the availability can change."""
         asked, volume = (await decode_body(request, _UpdateBody)).spec, self._volumes.find(reference)
-        spec = volume.settings.spec
+        spec = volume.opened(self._manager.open).settings.spec
         for field in msgspec.structs.fields(asked):
             is_kept = getattr(asked, field.name) in (field.default, getattr(spec, field.name))
             require(is_kept or field.name == "availability", f"{field.encode_name} cannot be updated")

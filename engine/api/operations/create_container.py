@@ -36,6 +36,7 @@ from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
 from engine.errors import PortError
+from engine.eventlog.network_secrets import encrypt_attachment
 from engine.planning import random_names, transactions
 from engine.planning.containers import NewContainers, Plan, Request, checked_name, volumes_of
 from engine.planning.volumes import mount_options
@@ -164,6 +165,8 @@ class NewContainer:
                 await context.ports.host_paths.ensure(point.source, create=False)
         command = replace(command, fills=any(self._may_fill(command, point) for point in command.mounts))
         owner, log = f"container:{command.container_id}", command.host.log_config
+        networks = [await encrypt_attachment(context.vault, command.container_id, plain) for plain in command.networks]
+        command = replace(command, networks=tuple(networks))
         public, secret = split_secrets(log.config or {})
         if secret:
             host = replace(command.host, log_config=replace(log, config=public))

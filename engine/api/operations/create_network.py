@@ -21,6 +21,7 @@ from engine.api.context import ApiContext
 from engine.api.http.streaming import unaborted
 from engine.drivers.ports.drivers import network_drivers
 from engine.errors import Fault, PortError
+from engine.eventlog.network_secrets import encrypt_settings
 from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.networks import NewNetworks
 
@@ -39,13 +40,19 @@ class NetworkCreation:
         """Return the new network's id when its bridge exists. Raises Rejected, PortError."""
         context = self._context
         routes = (*context.host_routes(), *await context.current_routes())
-        planning = NewNetworks(context.views.networks, context.config, host_routes=routes, host_id=context.engine_id)
+        planning = NewNetworks(
+            context.views.networks,
+            context.config,
+            host_routes=routes,
+            host_id=context.engine_id,
+            decrypt=context.vault.open,
+        )
         planning.check(body)
         whole = planning.configured(body)
         available = await network_drivers(context.ports, whole.driver, whole.ipam_driver, whole.options or {})
         network_id = NetworkID(context.entropy.hex_id())
         async with self._choosing:
-            settings = planning.settings(body, available)
+            settings = await encrypt_settings(context.vault, context.entropy, planning.settings(body, available))
             with unaborted():  # the next choice must see this network, even if its client has disconnected
                 await context.application.execute(
                     ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id),

@@ -16,6 +16,7 @@ from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
 from engine.aggregates.task import Phase, TaskState
+from engine.aggregates.values import network_secrets
 from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.reference import parse
 from engine.aggregates.values.sealed import EncryptedValue
@@ -181,7 +182,9 @@ class ServiceOperations:
     def _sealed(self, spec: ServiceSpec, request: EngineRequest, earlier: Iterable[Revision] = ()) -> Revision:
         manager, credentials = self._manager, forgiven_credentials(request)
         values = (
-            value for revision in earlier for value in (revision.env, revision.log_secrets, revision.mount_secrets)
+            value
+            for revision in earlier
+            for value in (revision.env, revision.log_secrets, revision.mount_secrets, revision.network_secrets)
         )
         known = {manager.open(value): value for value in values if value}
 
@@ -193,11 +196,15 @@ class ServiceOperations:
         mounts, mount_secrets = split_mounts(spec.container.mounts)
         if mount_secrets:
             spec = spec.with_container(replace(spec.container, mounts=mounts))
+        network_options = [network.driver_opts for network in spec.task_template.networks]
+        public_options = [network_secrets.masked(options) for options in network_options]
+        spec = spec.with_network_options(public_options)
         return Revision(
             spec=(spec.with_log_options(public) if secret else spec).with_env(()),
             env=sealed(spec.env),
             log_secrets=sealed(secret),
             mount_secrets=sealed({str(index): options for index, options in mount_secrets.items()}),
+            network_secrets=sealed(network_options if network_options != public_options else None),
             auth=manager.seal(msgspec.msgpack.encode(credentials)) if credentials and credentials.secret else None,
         )
 

@@ -6,9 +6,9 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.cluster_catalog import SWARM_NETWORK
-from engine.aggregates.decider import Cause, Reason, Rejected
+from engine.aggregates.decider import Cause, Command, Reason, Rejected
 from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.swarm_network import SwarmNetworkState
+from engine.aggregates.swarm_network import CreateSwarmNetwork, SwarmNetworkState
 from engine.aggregates.values.cluster import ID_BYTES, new_id
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
@@ -46,7 +46,7 @@ class SwarmNetworks:
 
     def _as_local(self, network: SwarmNetworkState) -> NetworkState:
         copy = self._context.views.networks.get(network.id) or NetworkState(
-            network_id=network.id, settings=network.settings
+            network_id=network.id, settings=network.settings.opened(self._manager.open)
         )
         return replace(copy, status=NetworkStatus.READY, created_at=network.created_at)
 
@@ -99,7 +99,7 @@ class SwarmNetworks:
                     await self._answered(earlier.id)
             commands = create_swarm_network(self._views, body, network_id, context.clock.now_ns(), plugin)
             try:
-                await self._manager.execute(*commands, cause=cause)
+                await self._manager.execute(*map(self._encrypted, commands), cause=cause)
             except Rejected:  # See `unique_names`.
                 await self._manager.refresh()
                 continue
@@ -107,6 +107,12 @@ class SwarmNetworks:
                 raise PortError("create network", error)
             return network_id
         raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
+
+    def _encrypted(self, command: Command) -> Command:
+        if not isinstance(command, CreateSwarmNetwork):
+            return command
+        public, secrets = command.settings.split_secrets()
+        return replace(command, settings=replace(public, secrets=self._manager.seal(secrets) if secrets else None))
 
     async def _answered(self, network_id: NetworkID) -> SwarmNetworkState:
         """Wait until the leader has asked the network's plugins, if it has any."""

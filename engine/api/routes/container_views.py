@@ -96,7 +96,8 @@ class _Reads:
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
         decrypt = context.vault.open_if_possible
-        state = replace(state, health=context.recent_health(state))
+        networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
+        state = replace(state, health=context.recent_health(state), networks=networks)
         execs = context.views.execs.of(state.container_id)
         inspection = shapes.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CONTAINER
@@ -37,6 +38,7 @@ from engine.api.routes.swarm import current
 from engine.api.shapes import networks as shapes
 from engine.drivers.ports.drivers import network_drivers
 from engine.errors import PortError
+from engine.eventlog.network_secrets import encrypt_attachment
 from engine.planning import ipam, transactions
 from engine.planning.network_requests import CreateNetworkBody
 from engine.planning.networks import is_for_swarm
@@ -61,7 +63,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         found = await verbs.filtered(Query.of(request).filters())
         if version < (1, 28):
             return json_response([verbs.inspected(state) for state in found])
-        return json_response([shapes.summary(state, version) for state in found])
+        return json_response([shapes.summary(verbs.opened(state), version) for state in found])
 
     @routes.post("/networks/create")
     async def create() -> Response:
@@ -176,10 +178,14 @@ class NetworkRoutes:
         local = self._context.views.networks
         return list(local) if swarm is None else [*(each for each in local if not each.settings.of_swarm), *swarm.all()]
 
+    def opened(self, state: NetworkState) -> NetworkState:
+        """Return the network with its secret options, unless their key is lost."""
+        return replace(state, settings=state.settings.opened(self._context.vault.open_if_possible))
+
     def inspected(self, state: NetworkState, elsewhere: Iterable[str] = ()) -> dict[str, object]:
         containers = self._context.views.containers
         names = {str(owner): held.name for owner in state.endpoints if (held := containers.get(owner)) is not None}
-        return shapes.inspect(state, names, request.api_version, elsewhere)
+        return shapes.inspect(self.opened(state), names, request.api_version, elsewhere)
 
     async def filtered(self, filters: Filters) -> list[NetworkState]:
         """NET-02. Names match as regular expressions, ids by prefix."""
@@ -237,6 +243,7 @@ class NetworkRoutes:
     ) -> None:
         ipam.check_connect(network, config)
         attachment = NetworkAttachment(name=network.settings.name, network_id=network.network_id, config=config)
+        attachment = await encrypt_attachment(self._context.vault, container.container_id, attachment)
         intent = ConnectContainer(
             container_id=container.container_id, at=self._context.clock.now_ns(), attachment=attachment
         )

@@ -122,7 +122,9 @@ class Assignments:
         if basis[:2] != self._basis[:2]:
             version = tunnel_version(views)
             self._networks = [
-                _as_tunneled(network, version) for network in views.networks if not network.awaits_plugins
+                _as_tunneled(replace(network, settings=network.settings.opened(self._decrypt)), version)
+                for network in views.networks
+                if not network.awaits_plugins
             ]
             if (peers := _peers(views, self._networks, version)) != self._peers:
                 self._peers = peers

@@ -68,6 +68,7 @@ def _task_settings(revision: Revision) -> object:
         revision.env,
         revision.log_secrets,
         revision.mount_secrets,
+        revision.network_secrets,
         spec.endpoint.ports,
     )
 

@@ -190,7 +190,8 @@ def _changes(views: ClusterViews, volume: ClusterVolumeState, now: int) -> Itera
 def for_plugin(
     views: ClusterViews, volume: ClusterVolumeState, decrypt: Callable[[EncryptedValue], bytes]
 ) -> CsiVolume:
-    """Return the volume with the values of its secrets."""
+    """Return the volume with the values of its secrets and options."""
+    volume = volume.opened(decrypt)
     found = {each.key: views.secrets.get(each.secret) for each in volume.settings.spec.secrets}
     secrets = {key: decrypt(each.value) for key, each in found.items() if each is not None and each.value is not None}
     return CsiVolume(id=volume.id, settings=volume.settings, info=volume.info or VolumeInfo(), secrets=secrets)

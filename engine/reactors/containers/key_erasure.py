@@ -1,4 +1,4 @@
-"""Erases the keys of removed containers and volumes, which makes their encrypted values in the log unreadable.
+"""Erases the keys of removed containers, volumes and networks, which makes their values in the log unreadable.
 
 Nothing waits for an erasure, and each needs a synced write of the key store, so they are collected for a second. If a
 crash prevents one, the next start finds it: a key without an owner.
@@ -12,6 +12,13 @@ import trio
 
 from engine.aggregates.container.events import ContainerRemoved
 from engine.aggregates.decider import Recorded
+from engine.aggregates.network import (
+    NetworkCreateFailed,
+    NetworkCreateRequested,
+    NetworkRemoved,
+    NetworkState,
+    NetworkStatus,
+)
 from engine.aggregates.volume import VolumeCreated, VolumeRemoved
 from engine.bulkhead import run_forever
 from engine.errors import PortError
@@ -31,6 +38,7 @@ class KeyReactor:
         self._more = trio.Event()
         self._volume_owners: dict[str, str] = {}
         """The owner of the key of each volume that has one."""
+        self._network_owners: dict[str, str] = {}
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
@@ -38,7 +46,10 @@ class KeyReactor:
         self._volume_owners = {
             state.name: state.secrets.owner for state in self._context.views.volumes if state.secrets
         }
-        living |= set(self._volume_owners.values())
+        self._network_owners = {
+            state.network_id: owner for state in self._context.views.networks if (owner := _key_owner(state))
+        }
+        living |= {*self._volume_owners.values(), *self._network_owners.values()}
         self._doomed |= {owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")} - living
         if self._doomed:
             self._more.set()
@@ -46,7 +57,8 @@ class KeyReactor:
             run_forever(nursery, "key erasures", self._erase_forever)
             task_status.started()
             topics = (ContainerRemoved.NAME, VolumeCreated.NAME, VolumeRemoved.NAME)
-            await follow_log(self._context, "keys", after, *topics, handle=self._handle)
+            network_topics = (NetworkCreateRequested.NAME, NetworkCreateFailed.NAME, NetworkRemoved.NAME)
+            await follow_log(self._context, "keys", after, *topics, *network_topics, handle=self._handle)
 
     def _handle(self, recorded: Recorded) -> None:
         match recorded.event:
@@ -63,6 +75,12 @@ class KeyReactor:
                     or volume.secrets.owner != self._volume_owners[recorded.key]
                 ):
                     self._doom(self._volume_owners.pop(recorded.key))
+            case NetworkCreateRequested(settings=settings) if settings.secrets is not None:
+                self._network_owners[recorded.key] = settings.secrets.owner
+            case NetworkCreateFailed() | NetworkRemoved() if recorded.key in self._network_owners:
+                # As above: a node's copy of a swarm's network can return with the same id.
+                if _key_owner(self._context.views.networks.get(recorded.key)) != self._network_owners[recorded.key]:
+                    self._doom(self._network_owners.pop(recorded.key))
 
     def _doom(self, owner: str) -> None:
         self._doomed.add(owner)
@@ -83,3 +101,10 @@ class KeyReactor:
                 self._doomed |= doomed
                 self._more.set()
                 await trio.sleep(RETRY_S)
+
+
+def _key_owner(network: NetworkState | None) -> str:
+    """Return the owner of the key that a network still needs, or ""."""
+    if network is None or network.status is NetworkStatus.FAILED or network.settings.secrets is None:
+        return ""
+    return network.settings.secrets.owner

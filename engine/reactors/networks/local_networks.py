@@ -18,6 +18,7 @@ from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.drivers.ports.drivers import network_drivers
 from engine.errors import PortError
+from engine.eventlog.network_secrets import encrypt_settings
 from engine.planning.network_requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.networks import NewNetworks
 from engine.reactors.base import ReactorContext
@@ -74,12 +75,15 @@ class LocalNetworks:
     async def _planned(self, body: CreateNetworkBody) -> NetworkSettings:
         context, port = self._context, self._context.ports.networks
         routes = await port.host_subnets()
-        planning = NewNetworks(self._networks, context.config, host_routes=routes, host_id=context.engine_id)
+        planning = NewNetworks(
+            self._networks, context.config, host_routes=routes, host_id=context.engine_id, decrypt=context.vault.open
+        )
         whole = planning.configured(body)
         available = await network_drivers(context.ports, whole.driver, whole.ipam_driver, whole.options or {})
         return planning.settings(body, available)
 
     async def _create(self, network_id: NetworkID, settings: NetworkSettings, *, predefined: bool = False) -> None:
+        settings = await encrypt_settings(self._context.vault, self._context.entropy, settings)
         create = CreateNetwork(
             network_id=network_id, at=self._context.clock.now_ns(), settings=settings, predefined=predefined
         )

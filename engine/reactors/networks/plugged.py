@@ -20,11 +20,12 @@ from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.network import AssignEndpoint, AssignPools, NetworkState, addressed
 from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.endpoint_options import wants_ipv6
-from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment
 from engine.aggregates.values.grants import Grant, GrantKind
 from engine.aggregates.values.ids import EndpointID, NetworkID
 from engine.aggregates.values.network_drivers import DEFAULT_IPAM, GATEWAY_NETWORK, NULL_IPAM
 from engine.aggregates.values.ports import exposed_ports, port_requests
+from engine.aggregates.values.sealed import Decrypt
 from engine.aggregates.values.subnet import Pool, claim_subnet, mac_address, overlap, parse_mac_address
 from engine.drivers.ports.network import Join
 from engine.drivers.ports.network_plugins import (
@@ -37,7 +38,7 @@ from engine.errors import PortError
 from engine.planning.networks import taken_subnets
 from engine.planning.transactions import add_gateway
 from engine.reactors.base import ReactorContext
-from engine.reactors.containers.network_joins import joins, spec_of
+from engine.reactors.containers.network_joins import NO_WISH, joins, spec_of
 from engine.reactors.networks.grants import NAME, Grants
 from engine.reactors.networks.ipam_requests import IpamRequests
 from engine.reactors.networks.local_networks import LocalNetworks
@@ -56,6 +57,9 @@ class PluggedNetworks:
 
     def _network(self, network_id: str) -> NetworkState:
         return self._context.application.state(NETWORK, network_id)
+
+    def _opened(self, network: NetworkState) -> NetworkState:
+        return replace(network, settings=network.settings.opened(self._context.vault.open))
 
     @contextlib.asynccontextmanager
     async def _changing(self, endpoint: Endpoint) -> AsyncIterator[None]:
@@ -91,7 +95,7 @@ class PluggedNetworks:
                 pools = await self._pools(ipam, network)
                 await self._context.report(NAME, correlation, AssignPools(network_id=key, pools=pools))
             if settings.driver_record.is_plugin:
-                network = self._network(key)
+                network = self._opened(self._network(key))
                 space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.node_ipam]
                 space = GLOBAL_SPACE if settings.driver_record.spans_nodes else space
                 async with grants.taking(key, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
@@ -103,7 +107,9 @@ class PluggedNetworks:
         def taken() -> tuple[str, ...]:
             return taken_subnets(each for each in self._context.views.networks if each.network_id != key)
 
-        pools = await IpamRequests(self.grants, ipam, key, network.settings).pools(lambda: (*taken(), *routes))
+        pools = await IpamRequests(self.grants, ipam, key, self._opened(network).settings).pools(
+            lambda: (*taken(), *routes)
+        )
         for pool in pools if network.settings.driver_record.publishes_ports else ():  # The host routes to it.
             claim_subnet(pool.subnet, taken())
         return pools
@@ -129,7 +135,7 @@ class PluggedNetworks:
                 endpoint = await self._with_addresses(network, state, endpoint)
             if settings.driver_record.is_plugin:
                 sandbox_key = sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
-                driver, options = settings.driver, _options(state, endpoint)
+                driver, options = settings.driver, _options(state, endpoint, self._context.vault.open)
                 async with self._taking(driver, GrantKind.ENDPOINT, endpoint):
                     endpoint = await self._plugins.create_endpoint(driver, endpoint, options)
                 async with self._taking(driver, GrantKind.JOIN, endpoint):
@@ -139,7 +145,7 @@ class PluggedNetworks:
     async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
         settings, wanted = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
         options, ipam = {}, await self.grants.ipams.caught_up(settings.ipam_plugin)
-        requests = IpamRequests(self.grants, ipam, network.network_id, settings)
+        requests = IpamRequests(self.grants, ipam, network.network_id, self._opened(network).settings)
         if ipam.needs_mac:
             options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
             endpoint = replace(endpoint, mac_address=options[MAC_OPTION])
@@ -172,21 +178,27 @@ class PluggedNetworks:
         """Tell a plugin that its joined endpoint carries the container's default route, and so its ports."""
         endpoint, driver = join.endpoint, join.network.driver
         async with self._changing(endpoint), self._taking(driver, GrantKind.CONNECTIVITY, endpoint):
-            await self._plugins.program_connectivity(driver, endpoint, _options(state, endpoint))
+            await self._plugins.program_connectivity(
+                driver, endpoint, _options(state, endpoint, self._context.vault.open)
+            )
 
     def _taking(self, driver: str, kind: GrantKind, endpoint: Endpoint) -> contextlib.AbstractAsyncContextManager[None]:
         return self.grants.taking(endpoint.network_id, Grant(plugin=driver, kind=kind, owner=endpoint.endpoint_id))
 
 
-def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:
+def _attachment(state: ContainerState, endpoint: Endpoint) -> NetworkAttachment:
     requests = (*state.connecting, *state.networks)
-    return next((each.config for each in requests if each.network_id == endpoint.network_id), EndpointConfig())
+    return next((request for request in requests if request.network_id == endpoint.network_id), NO_WISH)
 
 
-def _options(state: ContainerState, endpoint: Endpoint) -> EndpointOptions:
+def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:
+    return _attachment(state, endpoint).config
+
+
+def _options(state: ContainerState, endpoint: Endpoint, decrypt: Decrypt) -> EndpointOptions:
     exposed, host = state.config.exposed_ports or {}, state.host
     return EndpointOptions(
-        driver_options=_config(state, endpoint).driver_opts or {},
+        driver_options=_attachment(state, endpoint).opened(decrypt).config.driver_opts or {},
         exposed=exposed_ports(exposed),
         ports=port_requests(exposed, host.port_bindings or {}, host.publish_all_ports, default_addresses=("",)),
     )

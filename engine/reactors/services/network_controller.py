@@ -12,10 +12,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Rejected
 from engine.aggregates.swarm_network import AllocateGuest, AssignSwarmPools, SwarmNetworkState
 from engine.aggregates.values.grants import Grant, GrantKind
+from engine.aggregates.values.network_secrets import masked
 from engine.aggregates.values.subnet import claim_subnet
 from engine.drivers.ports.network_plugins import NetworkPlugins, Options
 from engine.errors import PortError
@@ -119,7 +121,7 @@ class NetworkController:
         await self._execute(f"swarm_network:{key}", *outcome)
 
     async def _ask_plugins(self, network: SwarmNetworkState) -> AssignSwarmPools:
-        settings, pools = network.settings, network.settings.pools
+        settings, pools = network.settings.opened(self._manager.open), network.settings.pools
         if network.ipam_plugin:
             ipam, space = await self._ipams.caught_up(network.ipam_plugin), address_space(self._views)
             requests = IpamRequests(self._ledger, ipam, network.id, settings)
@@ -130,7 +132,9 @@ class NetworkController:
         if settings.driver_record.is_plugin:
             async with self._ledger.taking(network.id, _allocation(network)):
                 options = await self._plugins.allocate_network(settings.driver, network.id, pools, settings.options)
-        return AssignSwarmPools(network_id=network.id, pools=pools, options=options)
+        _, secrets = replace(settings, options={**settings.options, **options}).split_secrets()  # Drivers echo options.
+        sealed = self._manager.seal(secrets) if secrets else None
+        return AssignSwarmPools(network_id=network.id, pools=pools, options=masked(options), secrets=sealed)
 
     async def _serve_service(self, key: str) -> None:
         network = self._views.networks.find(key)
@@ -150,7 +154,7 @@ class NetworkController:
     async def _grant(self, network: SwarmNetworkState, demand: Demand) -> None:
         await self._catch_up(network.id)
         ipam = await self._ipams.caught_up(network.ipam_plugin)
-        requests = IpamRequests(self._ledger, ipam, network.id, network.settings)
+        requests = IpamRequests(self._ledger, ipam, network.id, network.settings.opened(self._manager.open))
         held = {each.address for each in self._ledger.of(network.id).held}
         check = partial(free_address, demand.pools, held, cursors={})
         pools = [check(demand.wanted)[0]] if demand.wanted else demand.pools
@@ -158,7 +162,9 @@ class NetworkController:
 
     def _describe(self, key: str) -> Described | None:
         network = self._views.networks.get(key)
-        return (network.settings, {}) if network is not None and network.ipam_plugin else None
+        if network is None or not network.ipam_plugin:
+            return None
+        return network.settings.opened(self._manager.open), {}
 
     async def _execute(self, correlation: str, *commands: Command) -> None:
         with contextlib.suppress(Rejected):  # The network was removed meanwhile.

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from engine.aggregates.cluster_volume import (
 )
 from engine.aggregates.decider import Command, Rejected
 from engine.aggregates.values.cluster import HOUR_NS, NodeID
+from engine.aggregates.values.cluster_volume import VolumeInfo
 from engine.drivers.ports.csi import ClusterStorage
 from engine.errors import Fault, PortError
 from engine.planning.services.volume_requests import forget_cluster_volume
@@ -82,7 +84,7 @@ class VolumeController:
         match call.step:
             case "create" | "identify":
                 try:
-                    return [ReportProvisioned(volume_id=volume.id, info=await storage.create(opened), at=now())]
+                    return [self._provisioned(volume, await storage.create(opened))]
                 except PortError as error:
                     if error.fault is Fault.INVALID and call.step == "identify":
                         return forget_cluster_volume(volume, now())
@@ -96,6 +98,10 @@ class VolumeController:
             case "detach":
                 await storage.detach(opened, volume.publications[call.node_id].csi_node_id)
                 return [call_outcome(volume, call.node_id, now())]
+
+    def _provisioned(self, volume: ClusterVolumeState, info: VolumeInfo) -> ReportProvisioned:
+        secrets = self._manager.seal(msgspec.json.encode(info)) if info.volume_context else None
+        return ReportProvisioned(volume_id=volume.id, info=info.masked(), secrets=secrets, at=self._manager.now_ns())
 
     async def _record_failure(self, call: _Call, volume: ClusterVolumeState, words: str) -> None:
         at, known = self._manager.now_ns(), volume.publications[call.node_id].error if call.node_id else volume.error

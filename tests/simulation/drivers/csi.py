@@ -45,11 +45,11 @@ class SimulatedStorage:
         return CsiNode(plugin=plugin, node_id=self._node)
 
     async def create(self, volume: CsiVolume) -> VolumeInfo:
-        if volume.settings.driver_opts:
+        if volume.settings.driver_opts.keys() - {"password"}:
             raise PortError("create", "unknown parameter", fault=Fault.INVALID)
         self._array.volumes.add(volume.settings.name)
         await self._answer("create")
-        return VolumeInfo(volume_id=volume.settings.name)
+        return VolumeInfo(volume_id=volume.settings.name, volume_context=volume.settings.driver_opts)
 
     async def delete(self, volume: CsiVolume) -> None:
         self._array.volumes.discard(volume.info.volume_id)

@@ -106,3 +106,16 @@ async def test_bad_requests_and_volumes_that_were_never_ready_leave_nothing(swar
     await until(lambda: array.volumes)
     await must(first, "DELETE", "/volumes/data")
     assert not (array.volumes or first.manager.views.volumes)
+
+
+@given(1)
+async def test_options_and_mount_flags_reach_the_plugin_and_the_client_but_not_the_log(swarm: Swarm) -> None:
+    first, options = swarm.hosts[0], {"password": "swordfish"}
+    install_storage(swarm)
+    spec = {"AccessMode": {"MountVolume": {"MountFlags": ["password=swordfish"]}}}
+    await must(first, "POST", "/volumes/create", VOLUME | {"DriverOpts": options, "ClusterVolumeSpec": spec})
+    await until(lambda: first.manager.views.volumes.find("data").info)
+    volume = await must(first, "GET", "/volumes/data")
+    assert volume["Options"] == volume["ClusterVolume"]["Info"]["VolumeContext"] == options
+    assert volume["ClusterVolume"]["Spec"]["AccessMode"]["MountVolume"] == spec["AccessMode"]["MountVolume"]
+    assert "swordfish" not in repr(first.manager.views.volumes.find("data"))

@@ -1,0 +1,40 @@
+"""Encrypts the secret options of networks and endpoints before they enter a node's log."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER, NETWORK
+from engine.aggregates.network import NetworkSettings
+from engine.aggregates.values.endpoints import NetworkAttachment
+from engine.aggregates.values.network_secrets import masked
+from engine.entropy import Entropy
+from engine.eventlog.vault import Vault
+
+
+async def encrypt_settings(vault: Vault, entropy: Entropy, settings: NetworkSettings) -> NetworkSettings:
+    """Encrypt a new network's options with a key of its own, which is erased with the network.
+
+    The key's owner is random, because a node's copy of a swarm's network can return with the same id before that.
+
+    Raises:
+        PortError: The key cannot be stored.
+    """
+    public, secrets = settings.split_secrets()
+    if not secrets:
+        return settings
+    return replace(public, secrets=await vault.seal(NETWORK.stream(entropy.hex_id()), secrets))
+
+
+async def encrypt_attachment(vault: Vault, container_id: str, attachment: NetworkAttachment) -> NetworkAttachment:
+    """Encrypt an endpoint's options with its container's key.
+
+    Raises:
+        PortError: The key cannot be stored.
+    """
+    options = attachment.config.driver_opts or {}
+    if masked(options) == options:
+        return attachment
+    secrets = await vault.seal(CONTAINER.stream(container_id), msgspec.json.encode(options))
+    return replace(attachment, config=replace(attachment.config, driver_opts=masked(options)), secrets=secrets)
