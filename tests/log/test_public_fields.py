@@ -1,13 +1,13 @@
 """Free text of clients is encrypted unless it is listed here.
 
-Options, labels and arguments are where passwords hide. A new map or list of texts in an event fails this test until it
-is an EncryptedValue, or somebody has decided that everybody who gets a copy of the log may read it.
+Options, labels and arguments are where passwords hide. A new field with text or bytes in an event fails this test until
+it is an EncryptedValue, or somebody has decided that everybody who gets a copy of the log may read it.
 """
 
 from __future__ import annotations
 
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -15,18 +15,14 @@ import msgspec
 from engine.aggregates.cluster_catalog import EVERY_DECIDER
 
 PUBLIC = Path(__file__).with_name("public_fields.txt")
+FREE_TEXT = (str, bytes, object, typing.Any)
+"""Ids and digests have types of their own."""
 
 
 def parts_of(annotation: object) -> Iterator[object]:
     yield annotation
     for argument in typing.get_args(annotation):
         yield from parts_of(argument)
-
-
-def is_free_text(annotation: object) -> bool:
-    arguments = typing.get_args(annotation)
-    origin = typing.get_origin(annotation)
-    return (origin is tuple and arguments == (str, ...)) or (origin in (Mapping, dict) and arguments[1] is str)
 
 
 def free_text_fields() -> set[str]:
@@ -37,7 +33,7 @@ def free_text_fields() -> set[str]:
         struct = waiting.pop()
         for field in msgspec.structs.fields(struct):
             for part in parts_of(field.type):
-                if is_free_text(part):
+                if part in FREE_TEXT:
                     names.add(f"{struct.__name__}.{field.name}")
                 elif isinstance(part, type) and issubclass(part, msgspec.Struct) and part not in seen:
                     seen.add(part)
@@ -45,6 +41,6 @@ def free_text_fields() -> set[str]:
     return names
 
 
-def test_every_map_and_list_of_texts_in_the_log_is_declared_public() -> None:
+def test_every_text_field_in_the_log_is_declared_public() -> None:
     declared = {name for line in PUBLIC.read_text().splitlines() if not line.startswith("#") for name in line.split()}
     assert sorted(free_text_fields() - declared) == []
