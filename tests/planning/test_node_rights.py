@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from engine.aggregates.node import LEFT
 from engine.aggregates.swarm_network import ReportGuest
 from engine.drivers.linux.network.zones import NamedZone, find, make_zone
 from engine.drivers.ports.network import NameRecord
@@ -87,3 +88,11 @@ def test_only_nodes_with_a_task_or_guest_may_send_into_a_network(model: ModelSwa
     model.down(1)
     model.wait()
     assert senders("back") == []
+
+
+def test_a_node_that_has_left_loses_its_guests_and_its_tunnels(model: ModelSwarm) -> None:
+    attach(model, 2, "guest")
+    model.down(2, LEFT)
+    model.wait()
+    assert not model.views.networks.find("front").guests
+    assert list(assignments(model, 0).cluster.peers) == [node_key(0), node_key(1)]

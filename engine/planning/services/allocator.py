@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Reason, Rejected
 from engine.aggregates.grants import WithdrawGrant
-from engine.aggregates.node import NumberNode
+from engine.aggregates.node import LEFT, NumberNode
 from engine.aggregates.service import AllocateService, ServiceState
 from engine.aggregates.swarm_network import AllocateGuest, Guest, ReleaseGuest, SwarmNetworkState
 from engine.aggregates.values.cluster import refused
@@ -136,7 +136,7 @@ def check_ports(asked: Iterable[PortConfig], others: Iterable[tuple[ServiceState
 
 
 def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
-    """Give addresses to the network's new guests, and release those of removed nodes."""
+    """Give addresses to the network's new guests, and release those of nodes that have left or were removed."""
     book = AddressBook(views)
     commands: list[Command] = []
     macs = {guest.mac_address for guest in network.guests.values() if guest.addresses}
@@ -145,7 +145,7 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
         if len(commands) == GUESTS_AT_ONCE:
             break
         node = views.nodes.get(guest.node_id)
-        if node is None:
+        if node is None or node.message == LEFT:
             commands.append(ReleaseGuest(network_id=network.id, container_id=key, node_id=guest.node_id))
         elif not (network.pools and _is_waiting(guest)):
             continue

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.cluster_volume import PublishState
 from engine.aggregates.decider import Rejected
-from engine.aggregates.node import NodeState, NodeStatus
+from engine.aggregates.node import LEFT, NodeState, NodeStatus
 from engine.aggregates.service import ServiceState
 from engine.aggregates.swarm_network import SwarmNetworkState
 from engine.aggregates.task import Phase, TaskState, container_of
@@ -164,7 +164,7 @@ def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int)
         peers={
             node.id: DataPeer(node.number, data_address(node), tunnel_key(node))
             for node in views.nodes
-            if node.number and data_version(node) == version
+            if node.number and data_version(node) == version and node.message != LEFT
         },
         other_addresses=tuple(others),
         has_ipv6=version == 6 or any(":" in address for address in others),
