@@ -199,6 +199,20 @@ def test_plain_containers_attach_to_an_overlay_and_to_nothing_else(hosts: Hosts)
     worker.cli("rm", "-f", "guest")
 
 
+def test_a_guest_does_not_get_the_connections_to_a_service_of_another_network(hosts: Hosts) -> None:
+    manager, worker = hosts[0], hosts[3]
+    for network in (("--attachable", "a-open"), ("b-private",)):
+        manager.cli("network", "create", "-d", "overlay", *network)
+    create(manager, "db", *on(manager), "--network", "b-private", "--hostname", "real")
+    create(manager, "app", *on(worker), "--network", "a-open", "--network", "b-private")
+    guest = ("--name", "guest", "-h", "fake", "--network", "a-open", "--network-alias", "db")
+    worker.cli("run", "-d", *guest, "busybox", "sh", "-c", WEB)
+    (app,) = running(manager, "app", 1)
+    for name, hostname in (("guest", "fake"), ("db", "real"), ("db.a-open", "fake")):
+        worker.wait_for(lambda: answers(worker, container(app), name, 2) == {hostname})
+    worker.cli("rm", "-f", "guest")
+
+
 def test_an_overlay_has_several_subnets_and_guests_with_their_own_mac_address(hosts: Hosts) -> None:
     """SWM-24, NET-31. The first subnet has room for the VIP alone."""
     manager, worker, mac = hosts[0], hosts[3], "02:00:00:00:be:ef"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -93,6 +95,26 @@ def test_the_swarm_goes_on_without_its_leader(managers: Hosts) -> None:
     assert secrets(old) == ["after", "before"]
     old.wait_for(lambda: managers.leader(old) in others)
     old.wait_for(lambda: node_id(new) in old.replay("log", "--json", "-n", "1", "--name", "cluster.led").stdout)
+
+
+def test_a_follower_with_an_older_copy_of_its_log_counts_for_the_majority_again(
+    managers: Hosts, tmp_path: Path
+) -> None:
+    """SWM-19."""
+    leader, restored, other = managers.engines
+    folder = restored.data_root / "cluster"
+    restored.stop()
+    shutil.copytree(folder, tmp_path / "cluster")
+    restored.start()
+    restored.cli("secret", "create", "forgotten", "-", data="x")
+    restored.stop()
+    shutil.rmtree(folder)
+    shutil.copytree(tmp_path / "cluster", folder)
+    restored.start()
+    restored.wait_for(lambda: "this manager's log is complete again" in restored.log.read_text())
+    other.kill()
+    leader.cli("secret", "create", "later", "-", data="x")
+    assert secrets(restored) == ["forgotten", "later"]
 
 
 def test_a_leader_that_stops_hands_over(managers: Hosts) -> None:
