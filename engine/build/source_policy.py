@@ -63,6 +63,15 @@ class PolicyDeniedError(Rejected):
         self.reasons = reasons
 
 
+class NotAnImageError(Rejected):
+    """A policy has converted an image to `source`, which has no configuration."""
+
+    def __init__(self, reference: str, source: Source) -> None:
+        kind = source.identifier.partition("://")[0]
+        super().__init__(Reason.INVALID, f"a policy has converted the image {reference} to a source of the kind {kind}")
+        self.source = source
+
+
 def read_policies(policies: Sequence[pb.Policy]) -> tuple[Policy, ...]:
     """Convert the policies of a request.
 

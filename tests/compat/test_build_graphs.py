@@ -233,3 +233,18 @@ def test_platforms_are_compared_in_one_spelling(requested: str, built: str, warn
 
 async def test_an_input_that_is_not_passed_through_is_built_too(engine: Engine) -> None:
     assert "exit code: 42" in await solve(engine, step(op.Passthrough("requires", (0,)), BUSYBOX, run("exit 42")))
+
+
+async def test_a_policy_may_replace_the_image_of_a_named_context_by_files(engine: Engine, server: str) -> None:
+    context = file(BUSYBOX, "/Dockerfile", b'FROM busybox\nRUN --mount=from=files,target=/m test -s "/m/my file"')
+    inputs = dict.fromkeys(("context", "dockerfile"), to_definition(assemble(context)))
+    convert = policy(CONVERT, "docker-image://*/other:latest", update={"identifier": f"{server}/file"})
+    async with building(engine, policy=convert) as frontend:
+        options = {"context:files": "docker-image://other"}
+        request = pb.BridgeSolveRequest(
+            frontend="dockerfile.v0", options=options, frontend_inputs=inputs, evaluate=True
+        )
+        await frontend.call("Solve", request)
+        question = pb.SourceMetaRequest(source={"identifier": "docker-image://docker.io/library/other:latest"})
+        meta = await frontend.call("ResolveSourceMeta", question, pb.SourceMetaResponse)
+    assert (meta.source.identifier, meta.HasField("image")) == (f"{server}/file", False)

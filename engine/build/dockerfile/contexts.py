@@ -211,7 +211,7 @@ class Contexts:
         if not colon:
             raise Fault(f"invalid context specifier {context.value} for {context.label}")
         if kind == "docker-image":
-            return (yield from self._load_image(context, rest.removeprefix("//"), platform, mode))
+            return (yield from self._load_image(context, rest.removeprefix("//"), platform, mode, paths))
         if kind == "oci-layout":
             return (yield from self._load_layout(context, rest.removeprefix("//"), platform))
         if kind == "local":
@@ -229,14 +229,21 @@ class Contexts:
         raise Fault(f"unsupported context source {kind} for {context.label}")
 
     def _load_image(
-        self, context: NamedContext, name: str, platform: Platform, mode: str
+        self, context: NamedContext, name: str, platform: Platform, mode: str, paths: Iterable[str]
     ) -> Generator[Question, Any, LoadedContext]:
         if name == SCRATCH:
             return LoadedContext(output=None)
         reference = str(_reference(name).with_default_tag())
         shown = f"[context {context.label}]"
         query = ImageQuery(reference=reference, platform=platform, mode=mode, name=f"{shown} load metadata for {name}")
-        resolved = yield from _resolve(query)
+        (resolved,) = yield ResolveImages(images=(query,))
+        if isinstance(resolved, Unresolved):
+            if resolved.converted is None:
+                raise Fault(resolved.message)
+            kind, _, local_name = resolved.converted.identifier.partition("://")
+            if kind == "local":
+                return (yield from self._load_local(context, local_name, paths))
+            return LoadedContext(output=_source(resolved.converted, f"{shown} {name}"))
         source = Source(identifier=f"docker-image://{resolved.reference}")
         return _loaded(resolved, _source(source, f"{shown} {name}", platform))
 

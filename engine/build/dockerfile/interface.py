@@ -76,9 +76,11 @@ class ResolvedImage(Value, frozen=True):
 
 
 class Unresolved(Value, frozen=True):
-    """Why an image could not be resolved, as a message for users."""
+    """Why an image could not be resolved, as a message for users. converted: what a policy has made of it, if that is
+    no image."""
 
     message: str
+    converted: Source | None = None
 
 
 class ReadTime(Value, frozen=True):

@@ -30,7 +30,7 @@ from engine.build.graph import Graph, Range, SourceFile, to_definition, with_sou
 from engine.build.operations import Exec, Platform, Source, Stat
 from engine.build.outputs import Exporter, attestations_of, invalid
 from engine.build.programs import SPDX, scan
-from engine.build.source_policy import Policy, checked, read_policies
+from engine.build.source_policy import NotAnImageError, Policy, checked, read_policies
 from engine.bulkhead import Bulkhead
 from engine.drivers.ports.build_trees import Tree
 from engine.errors import PortError
@@ -272,7 +272,7 @@ class Bridge:
         source = checked(source, *_read_policies(asked.policies))
         kind, _, name = source.identifier.partition("://")
         if kind not in (IMAGE, LAYOUT):
-            raise invalid(f"a policy has converted the image {asked.ref} to a source of the kind {kind}://")
+            raise NotAnImageError(asked.ref, source)
         found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
         return encode(pb.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
 
@@ -283,7 +283,10 @@ class Bridge:
         kind, _, name = source.identifier.partition("://")
         response = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
         if kind in (IMAGE, LAYOUT):
-            found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
+            try:
+                found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
+            except NotAnImageError as error:
+                return encode(pb.SourceMetaResponse(source=to_message(error.source, llb_pb2.Source)))
             response.source.identifier = f"{kind}://{found.reference}"
             response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
         elif kind in REMOTE:
@@ -303,6 +306,8 @@ class Bridge:
             layout=layout,
         )
         found = await self._builds.frontend.resolve(self._build, query)
+        if isinstance(found, Unresolved) and found.converted:
+            raise NotAnImageError(name, found.converted)
         if isinstance(found, Unresolved):
             raise Status(grpc.NOT_FOUND, found.message)
         return found

@@ -34,6 +34,7 @@ from engine.build.dockerfile.interface import (
 from engine.build.dockerfile.steps import Output, Step, assemble, named
 from engine.build.graph import Graph
 from engine.build.operations import Source
+from engine.build.source_policy import NotAnImageError
 from engine.clock import Clock
 from engine.drivers.ports.build_trees import BuildTrees, Tree
 from engine.errors import Fault, PortError
@@ -100,6 +101,8 @@ class Frontend:
         try:
             async with build.showing(query.name, self._clock) as shown:
                 return await self._sources.resolve(query, build, shown)
+        except NotAnImageError as error:
+            return Unresolved(message=error.message, converted=error.source)
         except (Rejected, PortError) as error:
             return Unresolved(message=error.message)
 

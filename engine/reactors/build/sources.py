@@ -23,6 +23,7 @@ from engine.build.graph import vertex as make_vertex
 from engine.build.keys import source_ingredients
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.build.operations import Platform as WirePlatform
+from engine.build.source_policy import NotAnImageError
 from engine.drivers.ports.build_trees import Tree
 from engine.drivers.ports.registry import Credentials
 from engine.errors import Fault, PortError
@@ -209,7 +210,10 @@ class Sources:
         source = await self._allowed(
             Source(identifier=scheme + query.reference, attributes=store), query.platform, build
         )
-        return await self._resolve(replace(query, reference=source.identifier.removeprefix(scheme)), build, shown)
+        kind, _, name = source.identifier.partition("://")
+        if kind not in (IMAGE, LAYOUT):
+            raise NotAnImageError(query.reference, source)
+        return await self._resolve(replace(query, reference=name, layout=layout_of(source)), build, shown)
 
     async def _resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
         name = query.reference
