@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
+from engine.aggregates.values.ids import Digest
 from engine.build import operations as op
 from engine.build.dockerfile.steps import Output, assemble
 from engine.build.frontend_results import platform_warning
@@ -26,6 +27,8 @@ from engine.build.graph import Location, Position, Range, SourceFile, to_definit
 from engine.build.source_policy import ALLOW, CONVERT, DENY, PolicyDeniedError, read_policies
 from engine.http2 import grpc
 from engine.reactors.build.bridge import SERVICE, status_of
+from engine.reactors.build.progress import Transferred
+from engine.reactors.build.statuses import status_response
 from engine.rpc.messages import decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
 from tests.compat.test_build_capabilities import IMAGE, check, mount, solve
@@ -248,3 +251,8 @@ async def test_a_policy_may_replace_the_image_of_a_named_context_by_files(engine
         question = pb.SourceMetaRequest(source={"identifier": "docker-image://docker.io/library/other:latest"})
         meta = await frontend.call("ResolveSourceMeta", question, pb.SourceMetaResponse)
     assert (meta.source.identifier, meta.HasField("image")) == (f"{server}/file", False)
+
+
+def test_a_transfer_says_what_kind_of_action_it_is() -> None:
+    transfer = Transferred(id="transferring context:", vertex=Digest("sha256:0"), action="transferring")
+    assert status_response([transfer]).statuses[0].name == "transferring"

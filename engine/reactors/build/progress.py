@@ -54,10 +54,11 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Transferred(msgspec.Struct, frozen=True, kw_only=True):
-    """The progress of an action within a vertex. total: 0 if unknown."""
+    """The progress of an action within a vertex. total: 0 if unknown. action: its kind, for programs."""
 
     id: str
     vertex: Digest
+    action: str = ""
     current: int = 0
     total: int = 0
     started_at: int = 0

@@ -266,7 +266,7 @@ class Sessions:
                 build.progress.show(
                     Transferred(
                         id=f"transferring {name}:", vertex=vertex.digest, current=done, started_at=began, at=now,
-                        completed_at=completed,
+                        completed_at=completed, action="transferring",
                     )
                 )  # fmt: skip
 

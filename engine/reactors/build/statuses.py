@@ -52,6 +52,7 @@ def _transfer(item: Transferred) -> pb.VertexStatus:
     return pb.VertexStatus(
         id=valid_text(item.id),
         vertex=item.vertex,
+        name=item.action,
         current=item.current,
         total=item.total,
         timestamp=timestamp(item.at),
