@@ -291,3 +291,14 @@ async def test_parts_that_are_packed_together_have_the_blobs_that_they_have_alon
     assert await trees.pack([PARTS[3], PARTS[1], PARTS[5], PARTS[4]], unclaimed) == [
         alone[index] for index in (0, 1, 2, 1)
     ]
+
+
+async def test_a_step_on_more_layers_than_an_overlay_takes_is_refused(
+    storage: LinuxStorage, trees: LinuxBuildTrees
+) -> None:
+    parts = tuple(f"{number:064}" for number in range(1, 501))
+    for part in parts:
+        where(storage, part).mkdir(parents=True)
+    assert len((await trees.begin(STEP, parts[:-1])).lowers) == 500
+    with pytest.raises(PortError, match="max depth exceeded: an image can have at most 499 layers"):
+        await trees.begin(NEXT, parts)
