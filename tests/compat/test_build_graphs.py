@@ -256,3 +256,11 @@ async def test_a_policy_may_replace_the_image_of_a_named_context_by_files(engine
 def test_a_transfer_says_what_kind_of_action_it_is() -> None:
     transfer = Transferred(id="transferring context:", vertex=Digest("sha256:0"), action="transferring")
     assert status_response([transfer]).statuses[0].name == "transferring"
+
+
+async def test_a_step_may_change_the_directory_that_contains_a_mount_point(engine: Engine) -> None:
+    mounts = [mount(dest=path, type=op.MountType.TMPFS) for path in ("/app/cache/deep", "/link/cache")]
+    before = run("mkdir /app /real; ln -s real /link")
+    changed = check("chown 7 /app; touch -d @1234 /app", *mounts, below=before, remove_mount_stubs=True)
+    script = 'test "$(stat -c %u:%Y /app)" = 7:1234; test -z "$(find /app /real -mindepth 1)"'
+    assert await solve(engine, check(script, below=changed)) == ""

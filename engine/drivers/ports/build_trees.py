@@ -122,9 +122,11 @@ class BuildTrees(Protocol):
         """Return the directories of the parts, topmost first, to be mounted. Raises PortError(NOT_FOUND)."""
         ...
 
-    async def seal(self, part: Part, stubs: Sequence[str] = (), *, with_parents: bool = False) -> None:
-        """Finish a part; it must not be written to any more. stubs: mount points that were used. Those that were
-        created for the mount and are empty are removed, with their otherwise empty parents."""
+    async def seal(
+        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    ) -> None:
+        """Finish a part; it must not be written to any more. stubs: mount points that were used. Those that are empty
+        and not in the tree `below` it are removed; with_parents: also such parents."""
         ...
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:

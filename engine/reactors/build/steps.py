@@ -165,9 +165,9 @@ class Steps:
             raise failure from None
         if exited.exit_code not in (process.valid_exit_codes or (0,)):
             raise StepFailed(process.args, exited.exit_code, out_of_memory=exited.oom_killed)
-        part = outputs[root.output][-1]
+        below, part = outputs[root.output][:-1], outputs[root.output][-1]
         stubs = [mount.dest for mount in operation.mounts if mount is not root]
-        await self._trees.seal(part, stubs, with_parents=process.remove_mount_stubs)
+        await self._trees.seal(part, stubs, below=below, with_parents=process.remove_mount_stubs)
         for tree in outputs.values():
             if tree and tree[-1] != part and not is_layer(tree[-1]):
                 await self._trees.seal(tree[-1])

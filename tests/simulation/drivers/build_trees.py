@@ -36,7 +36,9 @@ class SimulatedBuildTrees(Port):
         self._check(tree)
         return tuple(f"/builds/{part}/diff" for part in reversed(tree))
 
-    async def seal(self, part: Part, stubs: Sequence[str] = (), *, with_parents: bool = False) -> None:
+    async def seal(
+        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    ) -> None:
         await self.perform("seal step", lambda: None)
 
     async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:

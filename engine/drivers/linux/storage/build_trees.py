@@ -92,13 +92,14 @@ class LinuxBuildTrees:
             volatile=True,
         )
 
-    async def seal(self, part: Part, stubs: Sequence[str] = (), *, with_parents: bool = False) -> None:
+    async def seal(
+        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    ) -> None:
         with as_port_error("seal step"):
             directory = self._places.built(part)
             if stubs:
-                await self._run(
-                    "remove_stubs", {"upper": _files_of(directory), "paths": stubs, "with_parents": with_parents}
-                )
+                trees = {"upper": _files_of(directory), "below": self._overlay(below)}
+                await self._run("remove_stubs", {**trees, "paths": stubs, "with_parents": with_parents})
             self._places.discard(f"{directory}/work")
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:

@@ -14,16 +14,17 @@ from engine.drivers.linux.storage.rooted import Root, split
 
 
 def remove_stubs(fields: dict[str, Any]) -> None:
-    """Remove those of the paths that are empty. This does not remove a directory of a lower layer: without an entry in
-    the upper layer, the lower one is visible again.
+    """Remove those of the paths that are empty and did not exist before the step.
+
+    A directory that existed stays even if it is empty in the upper layer: the step may have changed its attributes.
 
     Args:
-        fields: upper; paths, in the container, that did not exist before; with_parents.
+        fields: upper; below, the tree before the step; paths, in the container; with_parents.
     """
-    root = Root(fields["upper"])
+    root, below = Root(fields["upper"]), Root(fields["below"])
     for stub in fields["paths"]:
-        path = root.resolve(os.fsencode(stub))
-        while path and _remove(root, path) and fields["with_parents"]:
+        path = root.resolve(below.resolve(os.fsencode(stub)))
+        while path and below.stat(below.resolve(path)) is None and _remove(root, path) and fields["with_parents"]:
             path = split(path)[0]
 
 
