@@ -126,20 +126,21 @@ async def test_a_failed_download_says_why(engine: Engine, server: str) -> None:
     assert "gzip: unexpected EOF" in await solve(engine, step(op.Source(f"{server}/cut")))
 
 
-async def test_a_build_uses_the_commit_that_it_has_resolved(engine: Engine, server: str, tmp_path: Path) -> None:
-    def commit(name: str) -> None:
-        (tmp_path / name).touch()
-        git(tmp_path, "add", "-A")
-        git(tmp_path, "commit", "-q", "-m", name)
-        git(tmp_path, "update-server-info")
+def commit(repository: Path, name: str) -> None:
+    (repository / name).touch()
+    git(repository, "add", "-A")
+    git(repository, "commit", "-q", "-m", name)
+    git(repository, "update-server-info")
 
+
+async def test_a_build_uses_the_commit_that_it_has_resolved(engine: Engine, server: str, tmp_path: Path) -> None:
     git(tmp_path, "init", "-q", "-b", "main")
-    commit("first")
+    commit(tmp_path, "first")
     source = {"identifier": "git://repository#main", "attributes": {"git.fullurl": f"{server}/.git"}}
     async with building(engine) as frontend:
         meta = await frontend.call("ResolveSourceMeta", pb.SourceMetaRequest(source=source), pb.SourceMetaResponse)
         assert (meta.git.ref, meta.git.commit) == ("refs/heads/main", b"")
-        commit("second")
+        commit(tmp_path, "second")
         files = step(op.Source(meta.source.identifier, {**meta.source.attributes, "git.authtokensecret": "TOKEN"}))
         await frontend.solve(check("test $(ls /m) = first", mount(input=1), files=files))
 
@@ -264,3 +265,22 @@ async def test_a_step_may_change_the_directory_that_contains_a_mount_point(engin
     changed = check("chown 7 /app; touch -d @1234 /app", *mounts, below=before, remove_mount_stubs=True)
     script = 'test "$(stat -c %u:%Y /app)" = 7:1234; test -z "$(find /app /real -mindepth 1)"'
     assert await solve(engine, check(script, below=changed)) == ""
+
+
+async def test_a_checkout_with_its_git_directory_is_cached_by_its_commit(
+    engine: Engine, server: str, tmp_path: Path
+) -> None:
+    async def layers(**attributes: str) -> list[str]:
+        attributes |= {"git.fullurl": f"{server}/.git", "git.keepgitdir": "true"}
+        files = step(op.Source("git://repository#main", attributes))
+        result = check("cat /proc/sys/kernel/random/uuid > /unique", mount(input=1), files=files)
+        async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+            await caller.call(f"{CONTROL}/Solve", encode(solving("checkout", result)))
+        return list(engine.json("/images/checkout/json")["RootFS"]["Layers"])
+
+    git(tmp_path, "init", "-q", "-b", "main")
+    commit(tmp_path, "first")
+    first = await layers()
+    assert await layers(**{"git.checksum": git(tmp_path, "rev-parse", "HEAD")}) == first
+    commit(tmp_path, "second")
+    assert await layers() != first

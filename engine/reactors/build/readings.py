@@ -53,6 +53,8 @@ class Readings:
         if not reading.selections:
             return whole
         name = digest_of(msgspec.json.encode((whole, reading.selections)))
+        if result.is_volatile:
+            return name
         known = build.imported_readings.get(name) if result.deferred else None
         noted[name] = await self._files(build, result, given, reading.selections) if known is None else known
         return noted[name]

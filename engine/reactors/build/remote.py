@@ -14,9 +14,12 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from urllib.parse import unquote, urlsplit
 
+from msgspec.structs import replace
+
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.rfc3339 import NS
 from engine.build.graph import Vertex, digest_of
+from engine.build.keys import Key
 from engine.build.operations import NONE, Copy, FileAction, Source
 from engine.drivers.ports.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.ports.registry import Registry, WebContent, WebRequest, WebStatusError
@@ -162,7 +165,13 @@ class RemoteSources:
                 commit = await self._repositories.check_out(repository, wanted, directory)
         digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
         pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * NS, commit=commit)
-        return await self._folder(build, part, folder) if folder.strip("/") else Result(outputs=((part,),)), pin
+        if folder.strip("/"):
+            return await self._folder(build, part, folder), pin
+        if not wanted.keep_git:
+            return Result(outputs=((part,),)), pin
+        # The index and the packs in .git are different in each checkout of the same commit.
+        identity = repr((url, replace(wanted, checksum=""), commit.id, commit.tag_id, commit.reference))
+        return Result(outputs=((part,),), key=Key(digest_of(identity.encode())), is_volatile=True), pin
 
     async def _folder(self, build: Build, part: str, folder: str) -> Result:
         inner = build.temporary_part(self._entropy.hex_id())

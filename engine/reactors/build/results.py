@@ -38,12 +38,14 @@ U = TypeVar("U")
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """outputs: a tree for each. key: of the step; "" if the contents themselves are used in the keys of other steps (a
-    build context). run: see `Step`. deferred: instead of outputs, for a step that is known from an imported cache."""
+    build context). run: see `Step`. deferred: instead of outputs, for a step that is known from an imported cache.
+    is_volatile: its files differ each time, so the key also stands for any part of them."""
 
     outputs: tuple[Tree, ...]
     key: Key = Key("")
     run: str = ""
     deferred: Deferred | None = None
+    is_volatile: bool = False
 
     async def tree(self, output: int) -> Tree:
         """Return an output, whose files then exist. Raises Rejected(INVALID), and Failed for a deferred step."""
