@@ -43,9 +43,8 @@ def main(program: Path, pattern: str) -> int:
     with tempfile.TemporaryDirectory(prefix="bk", ignore_cleanup_errors=True) as folder:
         work = Path(folder)
         with running_registry(work / "mirror") as registry:
-            image = _look_alike()
             for name, _, tag in (each.partition(":") for each in IMAGES):
-                registry.push(name, tag, image)
+                registry.push(name, tag, _look_alike(is_alpine="alpine" in name))
         (work / "registry").symlink_to(tool("docker-registry"))
         (work / "dockerd").write_text(DOCKERD.format(root=Path(__file__).parents[1], python=sys.executable))
         (work / "dockerd").chmod(0o755)
@@ -62,7 +61,7 @@ def main(program: Path, pattern: str) -> int:
             _end_processes(folder)
 
 
-def _look_alike() -> TestImage:
+def _look_alike(*, is_alpine: bool) -> TestImage:
     """Debian's busybox lacks `adduser`, and the image of our tests lacks the usual users."""
     users = {"root": 0, "daemon": 1, "bin": 2, "nobody": 65534}
     files = {
@@ -78,6 +77,8 @@ def _look_alike() -> TestImage:
         for name, text in files.items():
             add(tar, name, text.encode())
         add(tar, "bin/adduser", ADDUSER, 0o755)
+        if is_alpine:
+            add(tar, "sbin/apk", b"#!/bin/sh\necho there are no packages >&2; exit 1\n", 0o755)
     return image_of(layer.getvalue())
 
 
