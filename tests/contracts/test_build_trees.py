@@ -115,7 +115,7 @@ async def test_links_lead_nowhere_but_into_the_tree(
     assert list(outside.iterdir()) == []
     assert (where(storage, STEP) / str(outside).strip("/") / "f").read_bytes() == b"f"
     assert (where(storage, STEP) / "g").read_bytes() == b"f"
-    with pytest.raises(PortError, match="not found"):
+    with pytest.raises(PortError, match="lstat /.*: no such file or directory"):
         await trees.edit(NEXT, (), [copy("secret", "/s", follow_symlink=True, wildcard=False)], [(CONTEXT,)])
     assert NEXT not in await trees.parts()
 

@@ -101,7 +101,7 @@ class Copier:
         found_at = source.resolve(path, last=follow)
         found = source.stat(found_at)
         if found is None:
-            raise TaskError("not found", f'"/{os.fsdecode(path).strip("/")}": not found')
+            raise TaskError("not found", f"lstat /{os.fsdecode(path).strip('/')}: no such file or directory")
         if destination.endswith((b"/", b"/.")):
             self.make_directories(self._target.resolve(destination))
         place = self._target.resolve(destination)
