@@ -284,3 +284,13 @@ async def test_a_checkout_with_its_git_directory_is_cached_by_its_commit(
     assert await layers(**{"git.checksum": git(tmp_path, "rev-parse", "HEAD")}) == first
     commit(tmp_path, "second")
     assert await layers() != first
+
+
+async def test_a_frontend_that_is_not_there_is_an_error_in_the_syntax_line(engine: Engine) -> None:
+    context = file(BUSYBOX, "/Dockerfile", b"# syntax=127.0.0.1:1/missing\nFROM busybox")
+    inputs = dict.fromkeys(("context", "dockerfile"), to_definition(assemble(context)))
+    async with building(engine) as frontend:
+        with pytest.raises(grpc.Status) as raised:
+            await frontend.call("Solve", pb.BridgeSolveRequest(frontend="dockerfile.v0", frontend_inputs=inputs))
+    (detail,) = decode(raised.value.details, pb.Failure).details
+    assert json.loads(detail.value)["ranges"][0]["start"] == {"line": 1}

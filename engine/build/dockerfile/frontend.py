@@ -33,7 +33,7 @@ from engine.build.dockerfile.options import Options, parse_options
 from engine.build.dockerfile.stages import Conversion, StageState
 from engine.build.dockerfile.steps import Output, assemble
 from engine.build.dockerfile.validate import validate_base_images, validate_casing, validate_stage_names
-from engine.build.graph import SourceFile
+from engine.build.graph import Excerpt, SourceFile
 from engine.build.operations import Platform
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ def build(request: Request) -> Frontend:
         options = parse_options(request.options, platforms.normalized(request.platform), is_classic=request.is_classic)
         yield from contexts.open()
         file, vertex = yield from contexts.read_dockerfile()
-        external = None if request.is_classic else _external(request.options, file.data)
+        external = None if request.is_classic else _external(request.options, file)
         if external is not None:
             return external
         _check_capabilities(capabilities)
@@ -76,15 +76,16 @@ def is_own(image: str) -> bool:
     return image.removeprefix("docker.io/").partition(":")[0] in OWN_IMAGES and "@" not in image
 
 
-def _external(options: Mapping[str, str], data: bytes) -> ExternalFrontend | None:
+def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend | None:
     """Return the frontend that the file or the user requests, unless it is this one."""
     command = options.get("build-arg:BUILDKIT_SYNTAX", "").strip()
-    if not command and (found := directives.syntax(data)):
-        command = found.value
+    position = None
+    if not command and (directive := directives.syntax(file.data)):
+        command, position = directive.value, Excerpt(file, directive.ranges)
     image = command.partition(" ")[0]
     if not image or "cmdline" in options or is_own(image):
         return None
-    return ExternalFrontend(image=image, options={**options, "cmdline": command, "source": image})
+    return ExternalFrontend(image=image, options={**options, "cmdline": command, "source": image}, directive=position)
 
 
 def _answer(

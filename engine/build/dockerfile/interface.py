@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.values.ids import Digest
-from engine.build.graph import Graph, Range, SourceFile
+from engine.build.graph import Excerpt, Graph, Range, SourceFile
 from engine.build.operations import Input, Platform, Source
 
 DOCKERFILE, DOCKERFILE_VERSION = "dockerfile.v0", "1.26.0"
@@ -160,10 +160,12 @@ class Outcome(Value, frozen=True):
 
 
 class ExternalFrontend(Value, frozen=True):
-    """`# syntax=` names an image that is not Docker's Dockerfile frontend: run it with these options."""
+    """`# syntax=` names an image that is not Docker's Dockerfile frontend: run it with these options. directive: its
+    position; None if the user has named the image."""
 
     image: str
     options: Mapping[str, str]
+    directive: Excerpt | None = None
 
 
 class DockerfileError(Rejected):

@@ -18,6 +18,7 @@ from engine.build.dockerfile.frontend import is_own
 from engine.build.dockerfile.interface import (
     DOCKERFILE,
     BuiltImage,
+    DockerfileError,
     ExternalFrontend,
     ImageQuery,
     LintWarning,
@@ -172,13 +173,24 @@ class Bridge:
             return await self._external(request, inputs)
         outcome = await self._builds.frontend.run(build, request)
         if isinstance(outcome, ExternalFrontend):
-            return await self._frontend(GATEWAY, outcome.options, inputs)
+            return await self._forward(outcome, inputs)
         sbom = attestations_of(options).get("sbom")
         result = result_of(outcome, self._refer)
         if sbom is not None:
             for image in outcome.images:
                 result.attestations[image.id].attestations.append(await self.scanned(image, options, sbom))
         return result
+
+    async def _forward(self, frontend: ExternalFrontend, inputs: Mapping[str, bytes]) -> pb.Result:
+        """Run the frontend that a Dockerfile names. If it cannot be started, the error shows that line."""
+        try:
+            return await self._frontend(GATEWAY, frontend.options, inputs)
+        except DockerfileError:
+            raise
+        except Rejected as error:
+            if frontend.directive is None or error.reason is Reason.NOT_IMPLEMENTED:
+                raise
+            raise DockerfileError(error.message, (frontend.directive.ranges,), frontend.directive.file) from error
 
     async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> pb.Result:
         if self._build.running_frontends >= FRONTENDS_MAX:
