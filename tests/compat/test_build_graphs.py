@@ -26,6 +26,7 @@ from engine.build.frontend_results import platform_warning
 from engine.build.graph import Location, Position, Range, SourceFile, to_definition
 from engine.build.source_policy import ALLOW, CONVERT, DENY, PolicyDeniedError, read_policies
 from engine.http2 import grpc
+from engine.http2.connection import Connection
 from engine.reactors.build.bridge import SERVICE, status_of
 from engine.reactors.build.progress import Transferred
 from engine.reactors.build.statuses import status_response
@@ -294,3 +295,25 @@ async def test_a_frontend_that_is_not_there_is_an_error_in_the_syntax_line(engin
             await frontend.call("Solve", pb.BridgeSolveRequest(frontend="dockerfile.v0", frontend_inputs=inputs))
     (detail,) = decode(raised.value.details, pb.Failure).details
     assert json.loads(detail.value)["ranges"][0]["start"] == {"line": 1}
+
+
+async def test_a_client_is_told_that_a_local_output_is_complete(engine: Engine) -> None:
+    """Otherwise it refuses `-o type=local,mode=delete`."""
+    method = "/moby.filesync.v1.FileSend/DiffCopy"
+
+    async def refuse(call: grpc.Call) -> None:
+        raise grpc.Status(grpc.UNKNOWN, f"complete: {call.metadata.get('buildkit-exporter-multi-platform')}")
+
+    stream = await trio.open_unix_socket(engine.socket)
+    headers = f"Upgrade: h2c\r\nX-Docker-Expose-Session-Uuid: output\r\nX-Docker-Expose-Session-Grpc-Method: {method}"
+    await stream.send_all(f"POST /session HTTP/1.1\r\nHost: d\r\nConnection: Upgrade\r\n{headers}\r\n\r\n".encode())
+    head = b""
+    while not head.endswith(b"\r\n\r\n"):
+        head += await stream.receive_some(1)
+    definition, exporter = to_definition(assemble(BUSYBOX)), pb.Exporter(type="local")
+    request = pb.SolveRequest(ref="output", session="output", definition=definition, exporters=[exporter])
+    async with stream, calling(await trio.open_unix_socket(engine.socket)) as caller, trio.open_nursery() as nursery:
+        await nursery.start(Connection(stream, grpc.server({method: refuse}, status_of)).run)
+        with pytest.raises(grpc.Status, match="complete: 1"):
+            await caller.call(f"{CONTROL}/Solve", encode(request))
+        nursery.cancel_scope.cancel()

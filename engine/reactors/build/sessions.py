@@ -51,6 +51,8 @@ _CREDENTIALS = "/moby.filesync.v1.Auth/Credentials"
 _SECRET = "/moby.buildkit.secrets.v1.Secrets/GetSecret"  # noqa: S105 - the name of a method
 _CHECK_AGENT, _FORWARD_AGENT = "/moby.sshforward.v1.SSH/CheckAgent", "/moby.sshforward.v1.SSH/ForwardAgent"
 _CHUNK_BYTES = 1 << 20
+_ALL_PLATFORMS = ("buildkit-exporter-multi-platform", "1")
+"""One transfer has the files of all platforms, so the client may delete other files (`mode=delete`)."""
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True):
@@ -291,7 +293,7 @@ class Sessions:
     async def send_tree(self, build: Build, tree: Tree, exporter: int) -> None:
         """Send a tree to a folder of the client (`-o type=local`)."""
         session = await self.get(build.session)
-        async with self._transfer(session, _SEND, _exporter(exporter)) as peer:
+        async with self._transfer(session, _SEND, (*_exporter(exporter), _ALL_PLATFORMS)) as peer:
             await self._trees.send(tree, peer)
 
     async def send_stream(self, build: Build, chunks: AsyncIterator[bytes], exporter: int) -> None:
