@@ -26,8 +26,7 @@ from tests.support.registry import running_registry, tool
 
 IMAGES = (
     "library/busybox:latest library/busybox:stable library/busybox:stable-musl library/alpine:latest "
-    "amd64/debian:bullseye-20230109-slim tonistiigi/hellofs:latest tonistiigi/test:nolayers "
-    "cpuguy83/buildkit-foreign:latest"
+    "amd64/debian:bullseye-20230109-slim tonistiigi/hellofs:latest cpuguy83/buildkit-foreign:latest"
 ).split()
 ADDUSER = b"""#!/bin/sh
 n=$((996 + $(wc -l < /etc/passwd)))
@@ -45,6 +44,7 @@ def main(program: Path, pattern: str) -> int:
         with running_registry(work / "mirror") as registry:
             for name, _, tag in (each.partition(":") for each in IMAGES):
                 registry.push(name, tag, _look_alike(is_alpine="alpine" in name))
+            registry.push("tonistiigi/test", "nolayers", image_of())
         (work / "registry").symlink_to(tool("docker-registry"))
         (work / "dockerd").write_text(DOCKERD.format(root=Path(__file__).parents[1], python=sys.executable))
         (work / "dockerd").chmod(0o755)
