@@ -139,7 +139,8 @@ crash-matrix: setup tools
 # such a virtual machine, as root, with the current folder at the same path. It is not part of this project. To run
 # some of them: make guest GUEST_TESTS="tests/compat/test_macvlan.py tests/compat/test_quota.py".
 ENGINE_VM ?= engine-vm
-GUEST_TESTS := tests/compat/test_two_ways.py tests/linux/runtime/test_devices_bpf.py \
+GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/compat/test_process_table.py \
+  tests/compat/test_two_ways.py tests/linux/runtime/test_devices_bpf.py \
   tests/compat/test_systemd_scopes.py tests/compat/test_resources.py \
   tests/contracts/test_runtime_lifecycle.py tests/compat/test_security_options.py::test_apparmor_confines \
   tests/compat/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
