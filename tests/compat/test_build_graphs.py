@@ -317,3 +317,9 @@ async def test_a_client_is_told_that_a_local_output_is_complete(engine: Engine) 
         with pytest.raises(grpc.Status, match="complete: 1"):
             await caller.call(f"{CONTROL}/Solve", encode(request))
         nursery.cancel_scope.cancel()
+
+
+async def test_a_relative_mount_point_is_below_the_working_directory(engine: Engine) -> None:
+    process = op.Process(args=("test", "-e", "/tmp/relative/bin/busybox"), cwd="/tmp")
+    operation = op.Exec(process=process, mounts=(op.Mount(dest="/"), mount(dest="relative", input=0)))
+    assert await solve(engine, step(operation, BUSYBOX)) == ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import posixpath
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -156,6 +157,7 @@ class Steps:
             if not device.optional:
                 raise Rejected(Reason.NOT_IMPLEMENTED, f"required device {device.name}: CDI devices are not supported")
         root = next(mount for mount in operation.mounts if mount.dest == "/")
+        operation = replace(operation, mounts=tuple(_absolute(mount, process.cwd) for mount in operation.mounts))
         try:
             outputs, exited = await self._run(operation, process, root, task, on_output)
         except BaseExceptionGroup as group:  # the forwarding of an ssh agent runs beside the process
@@ -376,6 +378,13 @@ def _permissions(options: SecretOptions) -> Permissions:
 def _from_sources(name: str, destination: str, *, readonly: bool) -> dict[str, object]:
     """Return an entry of an OCI spec for a file in `Run.sources_fd`."""
     return {**bind_mount("secret", destination, readonly=readonly), "subpath": name, "from_sources": True}
+
+
+def _absolute(mount: Mount, directory: str) -> Mount:
+    """A relative mount point is below the working directory."""
+    if posixpath.isabs(mount.dest):
+        return mount
+    return replace(mount, dest=posixpath.normpath(posixpath.join("/", directory, mount.dest)))
 
 
 def _bound(mount: Mount, source: str) -> dict[str, Any]:
