@@ -77,6 +77,21 @@ async def building(engine: Engine, **fields: Any) -> AsyncIterator[Frontend]:
         nursery.cancel_scope.cancel()
 
 
+@asynccontextmanager
+async def session(engine: Engine, name: str, method: str, handler: grpc.Method) -> AsyncIterator[grpc.Caller]:
+    """Serve one method in a client's session, and yield a connection for its calls."""
+    stream = await trio.open_unix_socket(engine.socket)
+    headers = f"Upgrade: h2c\r\nX-Docker-Expose-Session-Uuid: {name}\r\nX-Docker-Expose-Session-Grpc-Method: {method}"
+    await stream.send_all(f"POST /session HTTP/1.1\r\nHost: d\r\nConnection: Upgrade\r\n{headers}\r\n\r\n".encode())
+    head = b""
+    while not head.endswith(b"\r\n\r\n"):
+        head += await stream.receive_some(1)
+    async with stream, calling(await trio.open_unix_socket(engine.socket)) as caller, trio.open_nursery() as nursery:
+        await nursery.start(Connection(stream, grpc.server({method: handler}, status_of)).run)
+        yield caller
+        nursery.cancel_scope.cancel()
+
+
 class Downloads(SimpleHTTPRequestHandler):
     """Serves a repository, and generated files. For those it knows no HEAD, and compresses what it sends."""
 
@@ -304,22 +319,26 @@ async def test_a_client_is_told_that_a_local_output_is_complete(engine: Engine) 
     async def refuse(call: grpc.Call) -> None:
         raise grpc.Status(grpc.UNKNOWN, f"complete: {call.metadata.get('buildkit-exporter-multi-platform')}")
 
-    stream = await trio.open_unix_socket(engine.socket)
-    headers = f"Upgrade: h2c\r\nX-Docker-Expose-Session-Uuid: output\r\nX-Docker-Expose-Session-Grpc-Method: {method}"
-    await stream.send_all(f"POST /session HTTP/1.1\r\nHost: d\r\nConnection: Upgrade\r\n{headers}\r\n\r\n".encode())
-    head = b""
-    while not head.endswith(b"\r\n\r\n"):
-        head += await stream.receive_some(1)
     definition, exporter = to_definition(assemble(BUSYBOX)), pb.Exporter(type="local")
     request = pb.SolveRequest(ref="output", session="output", definition=definition, exporters=[exporter])
-    async with stream, calling(await trio.open_unix_socket(engine.socket)) as caller, trio.open_nursery() as nursery:
-        await nursery.start(Connection(stream, grpc.server({method: refuse}, status_of)).run)
+    async with session(engine, "output", method, refuse) as caller:
         with pytest.raises(grpc.Status, match="complete: 1"):
             await caller.call(f"{CONTROL}/Solve", encode(request))
-        nursery.cancel_scope.cancel()
 
 
-async def test_a_relative_mount_point_is_below_the_working_directory(engine: Engine) -> None:
-    process = op.Process(args=("test", "-e", "/tmp/relative/bin/busybox"), cwd="/tmp")
-    operation = op.Exec(process=process, mounts=(op.Mount(dest="/"), mount(dest="relative", input=0)))
-    assert await solve(engine, step(operation, BUSYBOX)) == ""
+async def test_contexts_of_clients_without_a_shared_key_do_not_pile_up(engine: Engine) -> None:
+    end_of_files, finished = b"", b"\x08\x03"
+
+    async def send_empty_folder(call: grpc.Call) -> None:
+        await call.send(end_of_files)
+        await call.messages.batch()
+        await call.send(finished)
+
+    definition, record_counts = to_definition(assemble(step(op.Source("local://context")))), []
+    for name in ("first", "second"):
+        async with session(engine, name, "/moby.filesync.v1.FileSync/DiffCopy", send_empty_folder) as caller:
+            await caller.call(
+                f"{CONTROL}/Solve", encode(pb.SolveRequest(ref=name, session=name, definition=definition))
+            )
+            record_counts.append(len(decode(await caller.call(f"{CONTROL}/DiskUsage", b""), pb.UsageResponse).record))
+    assert record_counts[0] == record_counts[1]

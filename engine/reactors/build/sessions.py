@@ -252,7 +252,7 @@ class Sessions:
             "followpaths": listed(source, "local.followpaths"),
         }
         hint = source.attributes.get("local.sharedkeyhint", name)
-        key = "\0".join((session.shared_key or session.id, hint, name, msgspec.json.encode(fields).decode()))
+        key = "\0".join((session.shared_key, hint, name, msgspec.json.encode(fields).decode()))
         metadata = [("dir-name", name)]
         for field, values in fields.items():
             metadata += grpc.strings(values, field)
@@ -260,7 +260,8 @@ class Sessions:
             part, began = self._entropy.hex_id(), self._clock.now_ns()
             is_incremental = source.attributes.get("local.differ") != "none"
             last = self.kept.take(build, key) if is_incremental else None
-            previous = last.part if last else None
+            # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
+            previous = last.part if last and session.shared_key else None
             build.parts.add(part)
 
             def show(done: int, _total: int, completed: int = 0) -> None:
