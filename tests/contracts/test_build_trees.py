@@ -302,3 +302,18 @@ async def test_a_step_on_more_layers_than_an_overlay_takes_is_refused(
     assert len((await trees.begin(STEP, parts[:-1])).lowers) == 500
     with pytest.raises(PortError, match="max depth exceeded: an image can have at most 499 layers"):
         await trees.begin(NEXT, parts)
+
+
+async def test_a_copy_keeps_only_the_links_among_its_own_files(
+    storage: LinuxStorage, trees: LinuxBuildTrees, tmp_path: Path
+) -> None:
+    """The unchanged files of a context also have a name in its previous transfer."""
+    await trees.receive(BASE, archive({"lower": b""}))
+    await trees.receive(CONTEXT, archive({"d/": None, "e/": None, "d/a": b"a", "d/single": b"single"}))
+    context = where(storage, CONTEXT)
+    for name in ("d/b", "e/c"):
+        os.link(context / "d/a", context / name)
+    os.link(context / "d/single", tmp_path / "previous")
+    await trees.edit(STEP, (BASE,), [copy("/", "/app/")], [(CONTEXT,)])
+    copies = [where(storage, STEP) / "app" / name for name in ("d/a", "d/b", "e/c", "d/single")]
+    assert [(path.read_bytes(), path.stat().st_nlink) for path in copies] == [(b"a", 3)] * 3 + [(b"single", 1)]

@@ -177,7 +177,7 @@ class Copier:
             target = self._make(directory)
             if not directory.is_new:
                 self._make_room(target, name, place)
-            elif stat.S_ISREG(found.st_mode) and found.st_nlink == 1:
+            elif stat.S_ISREG(found.st_mode) and not self._first_copy(found):  # A link cannot cross mounts.
                 target = self._in_upper(directory)
             self._file(directory.source, name, target, name, place, found)
 
@@ -224,11 +224,11 @@ class Copier:
 
     def _file(self, source: int, name: bytes, target: int, base: bytes, place: bytes, found: os.stat_result) -> None:
         """Copy anything except a directory. place: the path in the target."""
+        if first := self._first_copy(found):
+            self._catch_up()
+            self._target.link(first, target, base)
+            return
         if found.st_nlink > 1:
-            if first := self._copied.get(inode_of(found)):
-                self._catch_up()
-                self._target.link(first, target, base)
-                return
             self._copied[inode_of(found)] = place
         if stat.S_ISREG(found.st_mode):
             finish = partial(self._attributes.apply, found=found)
@@ -239,6 +239,13 @@ class Copier:
         else:
             os.mknod(base, found.st_mode, found.st_rdev, dir_fd=target)
         self._attributes.apply(_at(source, name), _at(target, base), found)
+
+    def _first_copy(self, status: os.stat_result) -> bytes | None:
+        """Return where a file was already copied to under another of its names.
+
+        Its link count alone does not tell: the files of a build context also have a name in the previous transfer.
+        """
+        return self._copied.get(inode_of(status)) if status.st_nlink > 1 else None
 
     def _make_room(self, target: int, base: bytes, place: bytes) -> None:
         """Make room for anything except a directory."""
