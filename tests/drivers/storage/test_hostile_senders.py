@@ -143,3 +143,14 @@ def test_data_packets_are_read_as_they_were_written() -> None:
         for size in edges:
             (packet,) = packets.packets([packets.framed(packets.DATA, number, b'"' * size)])
             assert (packet.kind, packet.number, packet.data) == (packets.DATA, number, b'"' * size)
+
+
+async def test_a_link_in_the_previous_transfer_is_not_followed(trees: LinuxBuildTrees) -> None:
+    """`link/f` has the attributes of `d/f`, but is a new file."""
+    common = (entry("d", FOLDER), entry("d/f", size=4))
+    first = [*common, entry("link", LINK, "d"), packets.framed(packets.STAT)]
+    second = [*common, entry("link", FOLDER), entry("link/f", size=4), packets.framed(packets.STAT)]
+    for part, previous, stats, number, text in ((PART, None, first, 1, b"old!"), (NEXT, PART, second, 3, b"new!")):
+        contents = [packets.framed(packets.DATA, number, data) for data in (text, b"")]
+        await trees.synchronize(part, previous, Sender([*stats, *contents, packets.framed(packets.END)]))
+    assert await trees.read((NEXT,), ["d/f", "link/f"]) == {"d/f": b"old!", "link/f": b"new!"}

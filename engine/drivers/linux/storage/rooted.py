@@ -114,6 +114,46 @@ class Root:
             os.close(fd)
 
 
+class ParentDirectory:
+    """Opens the directories of paths in a tree. It keeps the last one open, because sorted paths mostly share it."""
+
+    def __init__(self, root: Root) -> None:
+        self._root = root
+        self._path = b""
+        self._fd = root.directory(b"")
+
+    def of(self, resolved: bytes) -> tuple[int, bytes]:
+        """Return the descriptor of a path's directory, which is valid until the next call, and the path's last part.
+
+        Raises:
+            OSError: The directory does not exist.
+        """
+        path, name = split(resolved)
+        if path != self._path:
+            fd = self._root.directory(path)
+            os.close(self._fd)
+            self._path, self._fd = path, fd
+        return self._fd, name
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
+def count_entries(directory: int) -> int:
+    """Return the number of entries that `walk` yields, without reading their attributes."""
+    count = 0
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            count += 1
+            if entry.is_dir(follow_symlinks=False):
+                fd = os.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+                try:
+                    count += count_entries(fd)
+                finally:
+                    os.close(fd)
+    return count
+
+
 def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
     """Yield a directory before its contents, sorted by name."""
     for name in sorted_names(directory):

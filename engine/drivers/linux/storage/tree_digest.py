@@ -18,6 +18,7 @@ from engine.drivers.linux.storage.tree_copy import Selection
 from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
 _FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_ONLY_DIGEST = [os.fsdecode(DIGEST_XATTR)]
 
 
 class TreeDigest:
@@ -88,6 +89,8 @@ def _head(path: str | bytes, found: os.stat_result) -> bytes:
     size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
     head = f"{found.st_mode} {found.st_uid} {found.st_gid} {size} {found.st_rdev}\0".encode()
     listed = os.listxattr(path, follow_symlinks=False)
+    if not listed or listed == _ONLY_DIGEST:
+        return head
     names = sorted(name for name in listed if not name.startswith("trusted.") and not is_private(name))
     return head + b"".join(
         os.fsencode(name) + b"=" + os.getxattr(path, name, follow_symlinks=False).hex().encode() + b"\0"

@@ -20,7 +20,7 @@ from engine.drivers.linux.storage import packets
 from engine.drivers.linux.storage.file_contents import read_small_files
 from engine.drivers.linux.storage.listings import skip_if_same
 from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
-from engine.drivers.linux.storage.rooted import Root, walk
+from engine.drivers.linux.storage.rooted import ParentDirectory, Root, count_entries, walk
 from engine.drivers.linux.storage.spilling import Table, inode_of
 from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
 
@@ -109,7 +109,8 @@ class _Receiver:
         self._directories = Table()
         self._is_listed = self._is_complete = False
         self._size = self._unreported = 0
-        self._parent = b"", self._tree.directory(b"")
+        self._parent = ParentDirectory(self._tree)
+        self._parent_before = ParentDirectory(self._before) if self._before else None
 
     def run(self, chunks: Iterator[bytes]) -> dict[str, Any]:
         """Receive everything. After an error the worker ends, which closes the files."""
@@ -117,8 +118,9 @@ class _Receiver:
             raise TaskError("unavailable", "the client has gone")
         if not self._is_complete:
             raise PacketError("the transfer ended early")
-        for fd in (self._parent[1], self._tree.fd, *([self._before.fd] if self._before else [])):
-            os.close(fd)
+        for directory in (self._parent, self._parent_before, self._tree, self._before):
+            if directory is not None:
+                directory.close()
         return {"size": self._size, "unchanged": not self._differs, "changed": self._changed, "names": self._names}
 
     def _answering(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -202,48 +204,45 @@ class _Receiver:
             return
         fd = self._before.directory(b"")
         try:
-            self._missing = sum(1 for _ in walk(fd, b"")) - (self._entries - self._new)
+            self._missing = count_entries(fd) - (self._entries - self._new)
         finally:
             os.close(fd)
         if self._missing and not self._differs:
             self._make_same()
 
     def _is_as_before(self, entry: Entry) -> bool:
-        if self._before is None:
+        if self._parent_before is None:
             return False
         try:
-            fd = self._before.open(entry.path, os.O_PATH | os.O_NOFOLLOW)
+            parent, name = self._parent_before.of(entry.path)
+            status = os.stat(name, dir_fd=parent, follow_symlinks=False)
         except OSError:
             self._new += 1
             return False
-        try:
-            found = os.fstat(fd)
-            same = (found.st_mode, found.st_uid, found.st_gid) == (entry.mode, entry.uid, entry.gid)
-            if not same or entry.xattrs or (stat.S_ISREG(entry.mode) and entry.link):
-                return False
-            if stat.S_ISLNK(entry.mode):
-                return os.readlink(b"", dir_fd=fd) == entry.link
-            if stat.S_ISREG(entry.mode):
-                return (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
-            return stat.S_ISDIR(entry.mode)
-        finally:
-            os.close(fd)
+        if entry.xattrs or (status.st_mode, status.st_uid, status.st_gid) != (entry.mode, entry.uid, entry.gid):
+            return False
+        if stat.S_ISREG(entry.mode):
+            return not entry.link and (status.st_size, status.st_mtime_ns) == (entry.size, entry.mtime_ns)
+        if stat.S_ISLNK(entry.mode):
+            return os.readlink(name, dir_fd=parent) == entry.link
+        return stat.S_ISDIR(entry.mode)
 
     def _link(self, entry: Entry, number: int) -> None:
         """Create an unchanged entry."""
         if not stat.S_ISREG(entry.mode):
             self._make(entry, number)
             return
-        parent, name = self._place(entry.path)
-        assert self._before is not None, "it was compared with it"
-        self._before.link(entry.path, parent, name)
+        assert self._parent_before is not None, "it was compared with it"
+        source, name = self._parent_before.of(entry.path)
+        target, _ = self._parent.of(entry.path)
+        os.link(name, name, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
 
     def _make(self, entry: Entry, number: int) -> None:
         kind = stat.S_IFMT(entry.mode)
         if kind == stat.S_IFREG:
             (self._links if entry.link else self._wanted)[_key(number)] = _saved(entry)
             return
-        parent, name = self._place(entry.path)
+        parent, name = self._parent.of(entry.path)
         path = f"/proc/self/fd/{parent}/{os.fsdecode(name)}"
         if kind == stat.S_IFDIR:
             os.mkdir(name, 0o700, dir_fd=parent)
@@ -255,14 +254,6 @@ class _Receiver:
         else:
             os.mknod(name, entry.mode, os.makedev(*entry.device), dir_fd=parent)
         _set_attributes(path, entry)
-
-    def _place(self, path: bytes) -> tuple[int, bytes]:
-        """Return (fd of the directory, name). Entries are sorted, so the directory is usually the last one."""
-        directory, _, name = path.rpartition(b"/")
-        if self._parent[0] != directory:
-            os.close(self._parent[1])
-            self._parent = directory, self._tree.directory(directory)
-        return self._parent[1], name
 
     # -- contents ------------------------------------------------------------------------------------------------------
 
@@ -290,7 +281,7 @@ class _Receiver:
         if len(self._open) >= OPEN_FILES_MAX:
             raise PacketError(f"more than {OPEN_FILES_MAX} files are sent at once")
         entry = Entry.restored(saved)
-        parent, name = self._place(entry.path)
+        parent, name = self._parent.of(entry.path)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         self._open[number] = _File(entry, os.open(name, flags, entry.mode & 0o777, dir_fd=parent))
         return self._open[number]
@@ -307,7 +298,7 @@ class _Receiver:
         if not self._differs:
             return
         for entry in _entries_of(self._links):
-            self._tree.link(_checked(entry.link), *self._place(entry.path))
+            self._tree.link(_checked(entry.link), *self._parent.of(entry.path))
         if self._missing:
             self._name_missing()
         for entry in _entries_of(self._directories):
