@@ -20,6 +20,7 @@ CONNECTIONS = 3
 RANGED_BYTES_MIN = 4 * RANGE_BYTES
 """A smaller blob is fetched with one request."""
 _CHUNK_BYTES = 1 << 20
+"""The blob store writes this much at a time, so waking the reader for less would only cost time."""
 
 FetchRange = Callable[[int, int], AsyncGenerator[bytes, None]]
 """Takes the first offset and the one after the last."""
@@ -68,7 +69,8 @@ class _Request:
                 async with aclosing(fetch(self._start, self.end)) as chunks:
                     async for chunk in chunks:
                         self._buffer += chunk
-                        self._changed.set()
+                        if len(self._buffer) >= _CHUNK_BYTES:
+                            self._changed.set()
         except PortError as error:
             logger.debug("continuing a download without ranges: %s", error.message)
         finally:
@@ -77,7 +79,7 @@ class _Request:
 
     async def take(self) -> bytes:
         """Return the next bytes, or b"" when the request has ended."""
-        while not self._buffer and not self._has_ended:
+        while len(self._buffer) < _CHUNK_BYTES and not self._has_ended:
             self._changed = trio.Event()
             await self._changed.wait()
         chunk = bytes(memoryview(self._buffer)[:_CHUNK_BYTES])
