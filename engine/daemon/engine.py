@@ -64,6 +64,7 @@ from engine.projections.volumes import Volumes
 from engine.reactors.base import ReactorContext
 from engine.reactors.conditions import checks
 from engine.reactors.conditions.monitor import ConditionMonitor
+from engine.reactors.conditions.swarm import swarm_conditions
 from engine.reactors.containers.network_joins import spec_of
 from engine.reactors.containers.reactor import SURVIVORS_S
 from engine.reactors.containers.shutdown import stop_containers
@@ -204,6 +205,7 @@ class Engine:
             partial(checks.network, self._reactors.drift.unrepaired),
             partial(checks.unkillable, context),
             partial(checks.dropped_output, context),
+            partial(swarm_conditions, context, self._reactors.swarm),
         )
         probes = (checks.disk, checks.forwarding, checks.shares, checks.plugins)
         return ConditionMonitor(context, in_memory, {probe.__name__: partial(probe, context) for probe in probes})

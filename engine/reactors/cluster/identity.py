@@ -59,6 +59,12 @@ class NodeIdentity:
         return certificates.identity_of(self.keys.certificate).node_id
 
     @property
+    def validity(self) -> tuple[int, int]:
+        """The start and the end of the certificate, in ns."""
+        identity = certificates.identity_of(self.keys.certificate)
+        return int(identity.not_before.timestamp()) * 10**9, int(identity.not_after.timestamp()) * 10**9
+
+    @property
     def trust(self) -> TrustRoot:
         """The root that has signed this node's certificate."""
         self._trust = self._trust or certificates.signer_of(self.keys.certificate, self.keys.roots) or TrustRoot()

@@ -176,6 +176,11 @@ class SwarmService:
         )
 
     @property
+    def certificate_validity(self) -> tuple[int, int] | None:
+        """The start and the end (ns) of this node's certificate; None while the node does not run in a swarm."""
+        return None if self._part is None else self._part.agent.identity.validity
+
+    @property
     def manager(self) -> Manager:
         """Raises Rejected UNAVAILABLE with Docker's message if this node is not a manager."""
         return self._require_manager()

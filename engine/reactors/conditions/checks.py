@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 import trio
 from msgspec.structs import replace
@@ -23,6 +23,17 @@ _NAMES_MAX = 5
 def low_space_bytes(total_bytes: int) -> float:
     """Return the free space below which a file system of this size is nearly full."""
     return min(_LOW_SHARE * total_bytes, _LOW_BYTES_MAX)
+
+
+def is_near_expiry(starts_at: int, expires_at: int, now: int) -> bool:
+    """Whether a certificate should have been replaced by now. All times are in ns."""
+    return expires_at - now < min(EXPIRES_SOON_NS, (expires_at - starts_at) // 5)
+
+
+def listed(names: Collection[str]) -> str:
+    """Return the first few names, and how many more there are."""
+    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return ", ".join(sorted(names)[:_NAMES_MAX]) + more
 
 
 def damage(context: ReactorContext, log_damage: Callable[[], str]) -> Iterator[Condition]:
@@ -59,12 +70,11 @@ def dropped_output(context: ReactorContext) -> Iterator[Condition]:
     container_ids = context.ports.runtime.dropped_output(DROPPED_RECENTLY_S)
     if container_ids:
         states = {container_id: context.views.containers.get(container_id) for container_id in container_ids}
-        names = sorted(state.name if state else container_id[:12] for container_id, state in states.items())
-        more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+        names = [state.name if state else container_id[:12] for container_id, state in states.items()]
         yield Condition(
             kind="output",
             severity=Severity.WARNING,
-            cause=f"log lines of {', '.join(names[:_NAMES_MAX])}{more} were dropped",
+            cause=f"log lines of {listed(names)} were dropped",
             remedy=f"Check the log server and the free disk space. Details are in {context.config.exec_root}/*.log.",
         )
 
@@ -75,7 +85,7 @@ def certificates(
     """validities: returns the start and the end (ns) of the certificates in use, by the path of their file."""
     now = context.clock.now_ns()
     for path, (starts_at, expires_at) in validities().items():
-        if expires_at - now < min(EXPIRES_SOON_NS, (expires_at - starts_at) // 5):
+        if is_near_expiry(starts_at, expires_at, now):
             has_expired = expires_at <= now
             hours_left = (expires_at - now) // (3600 * 10**9)
             yield Condition(

@@ -38,6 +38,9 @@ class SimulatedHost:
             open_files=10,
         )
 
+    def is_forwarding(self) -> bool:
+        return self.facts().ip_forwarding
+
     def file_system(self, path: str) -> str:
         return "extfs"
 

@@ -43,6 +43,9 @@ class SimulatedRuntime:
         self._held: dict[Key, int] = {}
         self._changed = trio.Event()
 
+    def dropped_output(self, within_s: float) -> list[str]:
+        return []
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connection until cancelled."""
         machine = self._machine

@@ -165,6 +165,9 @@ class SimulatedVolumes(Part):
 
 
 class SimulatedHostPaths(Part):
+    async def unresponsive(self, paths: object, timeout_s: float) -> list[str]:
+        return []
+
     async def ensure(self, path: str, *, create: bool) -> None:
         await self.perform("ensure path", lambda: None)
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Rejected
 from engine.api.http.app import EngineApp
-from engine.api.routes import containers, networks, nodes, secrets, services, swarm, volumes
+from engine.api.routes import containers, diagnosis, networks, nodes, secrets, services, swarm, volumes
 from engine.config.daemon import DaemonConfig
 from engine.daemon.engine import Engine
 from engine.eventlog.fingerprint import fingerprint_of
@@ -197,7 +197,7 @@ class _CurrentContext:
 def _shared_app() -> EngineApp:
     """All engines share one table of routes, because compiling it takes longer than the rest of a start."""
     app = EngineApp()
-    for module in (swarm, nodes, secrets, services, networks, volumes, containers):
+    for module in (swarm, nodes, secrets, services, networks, volumes, containers, diagnosis):
         app.register_blueprint(module.blueprint(_CurrentContext()))
     return app
 

@@ -469,3 +469,29 @@ async def test_a_rotation_of_the_root_replaces_the_keys_of_encrypted_networks(sw
     await swarm.rotate("root", manager)
     assert len(before | await keys()) == 4
     assert len(worker.machine.begun) == 1
+
+
+async def conditions(host: Host) -> dict[str, str]:
+    return {each["Kind"]: each["Cause"] for each in (await host.ask("GET", "/health")).json["Conditions"]}
+
+
+@given(3)
+async def test_health_names_lost_managers_stuck_tasks_and_a_lost_majority(swarm: Swarm) -> None:
+    """WIN-42."""
+    leader, second, third = swarm.hosts
+    await deploy(leader, "nowhere", {"Replicated": {"Replicas": 1}}, Placement=ON_WORKER)
+    assert await conditions(leader) == {}
+    await third.stay_off()
+    await trio.sleep(310)
+    raised = await conditions(leader)
+    assert set(raised) == {"managers", "nodes", "tasks"}
+    assert "if one more is lost" in raised["managers"]
+    assert "nowhere (pending)" in raised["tasks"]
+    await second.stay_off()
+    await trio.sleep(10)
+    assert (await leader.ask("GET", "/health")).status == 503
+    swarm.heal()
+    await swarm.come_to_rest()
+    await must(leader, "DELETE", "/services/nowhere")
+    await trio.sleep(10)
+    assert await conditions(leader) == {}

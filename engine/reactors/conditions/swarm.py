@@ -1,0 +1,66 @@
+"""The conditions of a swarm. Every node reports its own, and a manager also those of the other nodes and of tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from engine.aggregates.node import NodeState, NodeStatus
+from engine.aggregates.task import Phase
+from engine.aggregates.values.condition import Condition, Severity
+from engine.projections.cluster import ClusterViews
+from engine.reactors.base import ReactorContext
+from engine.reactors.cluster.service import SwarmService
+from engine.reactors.conditions.checks import is_near_expiry, listed
+
+STUCK_AFTER_NS = 5 * 60 * 10**9
+_GUIDE = "See docs/swarm-in-trouble.md."
+
+
+def swarm_conditions(context: ReactorContext, swarm: SwarmService) -> Iterator[Condition]:
+    """Yield nothing on a node that is in no swarm."""
+    status, now = swarm.status, context.clock.now_ns()
+    if not status.node_id:
+        return
+    if status.error:
+        yield Condition(
+            kind="swarm", cause=f"this node does not work in its swarm: {status.error.rstrip('.')}", remedy=_GUIDE
+        )
+    if (validity := swarm.certificate_validity) and is_near_expiry(*validity, now):
+        cause = "this node's swarm certificate has not been renewed, and is near its end"
+        remedy = "Check that the node reaches a manager, and that the swarm's external CA answers if it has one."
+        yield Condition(kind="certificate", subject="swarm", severity=Severity.WARNING, cause=cause, remedy=remedy)
+    if status.manages and not status.error:
+        manager = swarm.manager
+        managers = [node for node in manager.views.nodes if node.peer]
+        yield from _managers(managers, [node for node in managers if not manager.is_reachable(node)])
+        yield from _nodes(manager.views)
+        yield from _tasks(manager.views, now)
+
+
+def _managers(managers: Sequence[NodeState], unreachable: Sequence[NodeState]) -> Iterator[Condition]:
+    if unreachable:
+        spare = max(0, len(managers) - len(unreachable) - (len(managers) // 2 + 1))
+        margin = f"{spare} more may be lost" if spare else "if one more is lost, the swarm accepts no changes"
+        names = listed([node.name for node in unreachable])
+        cause = f"{len(unreachable)} of {len(managers)} managers are unreachable ({names}); {margin}"
+        remedy = f"Bring them back, or demote and remove them. {_GUIDE}"
+        yield Condition(kind="managers", severity=Severity.WARNING, cause=cause, remedy=remedy)
+
+
+def _nodes(views: ClusterViews) -> Iterator[Condition]:
+    down = [f"{node.name} ({node.message})" for node in views.nodes if node.status is NodeStatus.DOWN]
+    if down:
+        remedy = "Bring them back, or remove them with `docker node rm`."
+        yield Condition(kind="nodes", severity=Severity.WARNING, cause=f"nodes are down: {listed(down)}", remedy=remedy)
+
+
+def _tasks(views: ClusterViews, now: int) -> Iterator[Condition]:
+    stuck = set()
+    for task in views.tasks:
+        is_waiting = task.desired is Phase.RUNNING and task.seen.phase.rank < Phase.RUNNING.rank
+        if is_waiting and now - task.updated_at > STUCK_AFTER_NS and (service := views.services.get(task.service_id)):
+            stuck.add(f"{service.name} ({task.seen.phase.value})")
+    if stuck:
+        cause = f"tasks have not started for five minutes: {listed(stuck)}"
+        remedy = "`docker service ps --no-trunc SERVICE` and `replay why SERVICE` say what they wait for."
+        yield Condition(kind="tasks", severity=Severity.WARNING, cause=cause, remedy=remedy)
