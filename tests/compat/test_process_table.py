@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -102,11 +103,19 @@ def test_the_table_of_processes_is_true(engine: Engine) -> None:
     ):
         with unfinished(engine, request):
             actual[name] = only_worker(engine)
+    expected = documented()
+    if shutil.which("git"):
+        actual["git"] = waiting_git(engine)
+    else:
+        del expected["git"]
+    actual["worker that writes a layer"] = unpacking_worker(engine)
+    assert actual == expected
+
+
+def waiting_git(engine: Engine) -> list[str]:
     with standing_in(engine.name), socket.create_server(("127.0.0.1", 0)) as silent_server:
         with unfinished(engine, f"POST /build?remote=git://127.0.0.1:{silent_server.getsockname()[1]}/repository"):
-            actual["git"] = observed(engine.wait_for(lambda: named(engine, "git"))[0], engine)
-    actual["worker that writes a layer"] = unpacking_worker(engine)
-    assert actual == documented()
+            return observed(engine.wait_for(lambda: named(engine, "git"))[0], engine)
 
 
 def resolver_of(engine: Engine) -> int:

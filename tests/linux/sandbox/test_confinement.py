@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import shutil
 import signal
 import socket
 import stat
@@ -115,6 +116,7 @@ async def test_the_ways_out_of_a_root_are_closed(launcher: Launcher, tree: Path)
         assert await attempt(launcher, statements, tree=Bind(str(tree), writable=True)) == statements[:1]
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 async def test_git_has_the_network_and_little_else(launcher: Launcher, tree: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         statements = [
