@@ -185,6 +185,13 @@ def test_flushes_docker_and_hand_written_chains(site: Site) -> None:
     assert site.paths() == WORKING
     site.host.wait_for(lambda: not site.firewall_warnings())
 
-    site.run("nft delete table inet mine; iptables -P FORWARD ACCEPT")
+    site.run("iptables -I FORWARD -j DROP")
+    (warning,) = site.host.wait_for(site.firewall_warnings)
+    assert not site.paths()["outgoing"]
+    site.run(warning.partition("run: ")[2])
+    assert site.paths() == WORKING
+    site.host.wait_for(lambda: not site.firewall_warnings())
+
+    site.run("nft delete table inet mine; iptables -D FORWARD -j DROP; iptables -P FORWARD ACCEPT")
     site.tear_down()
     assert site.run("nft list ruleset; sysctl -n net.ipv4.ip_forward") == "0\n"

@@ -79,6 +79,8 @@ class HostFirewall:
             if iptables.plan_installation(table):
                 subject = f"{program} {iptables.CHAIN}"
                 differences.append(Difference(kind=IPTABLES_CHAIN, deviation=Deviation.MISSING, subject=subject))
+            elif rule := iptables.blocking_rule(table):
+                differences.append(_blocked(program, rule))
         if firewalld.TABLE in self._tables():
             with _logged(), contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
                 outside = daemon.without_zone([*(network.bridge for network in networks), MESH_LINK])
@@ -138,6 +140,13 @@ def _closed(chain: str) -> Difference:
     words = "it drops the packets of containers"
     remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
     return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=words, remedy=remedy)
+
+
+def _blocked(program: str, rule: str) -> Difference:
+    words = "a rule above the engine's drops the packets of containers"
+    remedy = f"To move it to the end, run: {program} -D {rule}; {program} -A {rule}"
+    subject = f"{program} FORWARD"
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, words=words, remedy=remedy)
 
 
 def _list(*subject: str) -> list[Mapping[str, Any]]:

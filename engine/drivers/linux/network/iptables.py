@@ -76,6 +76,16 @@ def plan_installation(table: Sequence[str]) -> list[str]:
     return commands
 
 
+def blocking_rule(table: Sequence[str]) -> str:
+    """Return a rule above the engine's jump that discards every forwarded packet, without its `-A`; or ""."""
+    for line in table:
+        if line == f"-A {_JUMP}":
+            break
+        if line.startswith(("-A FORWARD -j DROP", "-A FORWARD -j REJECT")):
+            return line.removeprefix("-A ")
+    return ""
+
+
 def plan_removal(table: Sequence[str]) -> list[str]:
     """Return the commands that remove the engine's rules. DOCKER-USER stays if it has rules, or if Docker uses it."""
     chains = [CHAIN]
