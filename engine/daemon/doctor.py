@@ -152,11 +152,17 @@ def unix_socket(config: DaemonConfig, given: argparse.Namespace) -> str:
 
 
 def _ask(place: str, *, repair: bool) -> Findings:
+    conditions = _conditions(place)
+    if any(condition.kind == "supervisor" for condition in conditions):
+        return (), conditions  # The comparison would wait for it.
     drift = _request(place, "POST", "/drift/repair") if repair else _request(place, "GET", "/drift")
+    return msgspec.json.decode(drift, type=tuple[Outcome, ...]), _conditions(place)
+
+
+def _conditions(place: str) -> tuple[_Condition, ...]:
+    """Leave out those of the network, which are among the differences."""
     health = msgspec.json.decode(_request(place, "GET", "/health", accepted=(200, 503)), type=_Health)
-    # Those of the network are among the differences.
-    conditions = tuple(condition for condition in health.conditions if condition.kind != "network")
-    return msgspec.json.decode(drift, type=tuple[Outcome, ...]), conditions
+    return tuple(condition for condition in health.conditions if condition.kind != "network")
 
 
 def _request(place: str, method: str, path: str, accepted: tuple[int, ...] = (200,)) -> bytes:
@@ -180,6 +186,6 @@ def _connect(sock: socket.socket, place: str) -> None:
     try:
         sock.connect(place)
     except (FileNotFoundError, ConnectionRefusedError) as error:
-        raise ConfigError(f"no engine at unix://{place}: name its socket with -H") from error
+        raise ConfigError(f"no engine at unix://{place}: start it, or name another socket with -H") from error
     except PermissionError as error:
         raise ConfigError(f"unix://{place} may not be used by this user: use sudo") from error

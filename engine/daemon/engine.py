@@ -207,8 +207,8 @@ class Engine:
             partial(checks.dropped_output, context),
             partial(swarm_conditions, context, self._reactors.swarm),
         )
-        probes = (checks.disk, checks.forwarding, checks.shares, checks.plugins)
-        return ConditionMonitor(context, in_memory, {probe.__name__: partial(probe, context) for probe in probes})
+        probes = {probe.__name__: partial(probe, context) for probe in checks.PROBES}
+        return ConditionMonitor(context, in_memory, probes)
 
     async def examine(self) -> tuple[Outcome, ...]:
         """Compare the log of a stopped engine with the machine. Changes nothing."""

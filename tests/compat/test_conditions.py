@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import resource
 import signal
 import subprocess
 import sys
@@ -132,3 +133,31 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
         assert host.json("/health")["Healthy"]
         assert doctor(host).returncode == 0
         assert "This has not ended" not in host.replay("why").stdout
+
+
+def test_an_engine_that_cannot_start_containers_is_not_healthy() -> None:
+    engine = Engine()
+    engine.exec_root.mkdir()
+    kernel.mount("tmpfs", str(engine.exec_root), "tmpfs", 0, "size=8m")
+    with contextlib.ExitStack() as stack:
+        stack.callback(subprocess.run, ["rm", "-rf", str(engine.root)], check=True)
+        stack.callback(kernel.umount, str(engine.exec_root), kernel.MNT_DETACH)
+        stack.callback(engine.close)
+        engine.start()
+        engine.load_busybox()
+        engine.cli("run", "-d", "busybox", "sleep", "999")
+        pid, kinds = engine.process.pid, {"descriptors", "disk", "supervisor"}
+        with contextlib.ExitStack() as damage:
+            (ballast := engine.exec_root / "ballast").write_bytes(bytes(7 << 20))
+            damage.callback(ballast.unlink)
+            for supervisor in engine.supervisors():
+                os.kill(supervisor, signal.SIGSTOP)
+                damage.callback(os.kill, supervisor, signal.SIGCONT)
+            limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{pid}/fd")) + 16, limits[1]))
+            damage.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
+            engine.wait_for(lambda: set(conditions(engine)) == kinds, NOTICED_S)
+            examined = doctor(engine)
+            assert (examined.returncode, "the supervisor does not answer" in examined.stdout) == (1, True)
+        engine.wait_for(lambda: not conditions(engine), NOTICED_S)
+        engine.cli("run", "--rm", "busybox", "true")

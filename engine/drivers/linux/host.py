@@ -7,6 +7,7 @@ import contextlib
 import functools
 import os
 import platform
+import resource
 import subprocess
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from engine.drivers.linux.runtime.host import delegated_cgroup
 from engine.drivers.ports.host import HostFacts
 
 FEATURES_S = 10.0
+ROOM_BYTES, ROOM_INODES = 1 << 20, 32
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "ppc64le": "ppc64le", "s390x": "s390x"}
 """The kernel's names of architectures -> Go's."""
 
@@ -102,6 +104,18 @@ class LinuxHost:
 
     def is_forwarding(self) -> bool:
         return self._rootless or self._read("proc/sys/net/ipv4/ip_forward") == "1"
+
+    def free_descriptors(self) -> int:
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        try:
+            return max(0, limit - len(os.listdir("/proc/self/fd")))
+        except OSError:  # Listing needs a descriptor too.
+            return 0
+
+    def has_room(self, path: str) -> bool:
+        usage = os.statvfs(path)
+        has_space = usage.f_blocks == 0 or usage.f_bavail * usage.f_frsize >= ROOM_BYTES  # 0: it has no limit
+        return has_space and (usage.f_files == 0 or usage.f_favail >= ROOM_INODES)
 
     def file_system(self, path: str) -> str:
         real, found = os.path.realpath(path), ("", "<unknown>")

@@ -49,6 +49,14 @@ class Host(Protocol):
         """Return `ip_forwarding` of the facts, without the cost of reading them all."""
         ...
 
+    def free_descriptors(self) -> int:
+        """Return how many more files and connections the engine may open. Works without a free descriptor."""
+        ...
+
+    def has_room(self, path: str) -> bool:
+        """Return whether the local file system of a path has space and inodes for a few small files."""
+        ...
+
     def file_system(self, path: str) -> str:
         """Return the file system of a path in Docker's words: `extfs`, `xfs`, `overlayfs`; `<unknown>` if it cannot be
         determined. Fast enough for the event loop."""

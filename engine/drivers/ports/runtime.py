@@ -151,6 +151,10 @@ Prerequisite = Callable[[], Awaitable[None]]
 class Runtime(Protocol):
     """Starts and ends processes."""
 
+    async def is_responsive(self, timeout_s: float) -> bool:
+        """Return whether the supervisor answers in time. True if none runs because none is needed."""
+        ...
+
     def dropped_output(self, within_s: float) -> list[ContainerID]:
         """Return the containers whose log driver has dropped output in the last seconds."""
         ...

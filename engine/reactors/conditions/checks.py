@@ -13,10 +13,11 @@ from engine.aggregates.values.volume_drivers import PLUGIN
 from engine.reactors.base import ReactorContext
 
 ANSWER_TIMEOUT_S = 4.0
-"""How long a share or a plugin may take to answer a probe."""
+"""How long a share, a plugin or the supervisor may take to answer a probe."""
 DROPPED_RECENTLY_S = 10.0
 EXPIRES_SOON_NS = 14 * 86_400 * 10**9
 _LOW_SHARE, _LOW_BYTES_MAX = 0.02, 1 << 30
+_FREE_DESCRIPTORS_MIN = 32
 _NAMES_MAX = 5
 
 
@@ -109,6 +110,31 @@ async def disk(context: ReactorContext) -> list[Condition]:
     return [Condition(kind="disk", subject=root, cause=cause, remedy=remedy)]
 
 
+async def exec_root(context: ReactorContext) -> list[Condition]:
+    root = context.config.exec_root
+    if context.ports.host.has_room(root):
+        return []
+    cause = f"the file system of {root} is full, so containers cannot start"
+    remedy = "Delete files there that are not the engine's, or enlarge it with `mount -o remount,size=...`."
+    return [Condition(kind="disk", subject=root, cause=cause, remedy=remedy)]
+
+
+async def descriptors(context: ReactorContext) -> list[Condition]:
+    if context.ports.host.free_descriptors() >= _FREE_DESCRIPTORS_MIN:
+        return []
+    cause = "the engine has run out of file descriptors"
+    remedy = "Close idle clients, or raise LimitNOFILE in the engine's systemd unit and restart it."
+    return [Condition(kind="descriptors", cause=cause, remedy=remedy)]
+
+
+async def supervisor(context: ReactorContext) -> list[Condition]:
+    if await context.ports.runtime.is_responsive(ANSWER_TIMEOUT_S):
+        return []
+    cause = "the supervisor does not answer, so containers cannot start or stop"
+    remedy = f"If `ps` shows it as stopped, send it SIGCONT. Otherwise see {context.config.exec_root}/*.log."
+    return [Condition(kind="supervisor", cause=cause, remedy=remedy)]
+
+
 async def forwarding(context: ReactorContext) -> list[Condition]:
     if context.ports.host.is_forwarding():
         return []
@@ -157,3 +183,6 @@ def _plugins_in_use(context: ReactorContext) -> set[str]:
         if state.settings.driver_record.is_plugin:
             names.add(state.settings.driver)
     return names - {"", "none"}
+
+
+PROBES = (disk, exec_root, descriptors, supervisor, forwarding, shares, plugins)

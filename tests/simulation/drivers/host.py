@@ -41,6 +41,12 @@ class SimulatedHost:
     def is_forwarding(self) -> bool:
         return self.facts().ip_forwarding
 
+    def free_descriptors(self) -> int:
+        return 1 << 20
+
+    def has_room(self, path: str) -> bool:
+        return True
+
     def file_system(self, path: str) -> str:
         return "extfs"
 

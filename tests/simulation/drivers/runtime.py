@@ -43,6 +43,9 @@ class SimulatedRuntime:
         self._held: dict[Key, int] = {}
         self._changed = trio.Event()
 
+    async def is_responsive(self, timeout_s: float) -> bool:
+        return True
+
     def dropped_output(self, within_s: float) -> list[str]:
         return []
 

@@ -353,6 +353,17 @@ class LinuxRuntime:
         """
         await self._ask("confirm", container_id=container_id, pid=pid)
 
+    async def is_responsive(self, timeout_s: float) -> bool:
+        if self._connection.dismissed or self._read_only:
+            return True
+        with trio.move_on_after(timeout_s):
+            while True:
+                with contextlib.suppress(PortError):
+                    await self._connection.request("hello")
+                    return True
+                await trio.sleep(timeout_s / 4)  # It has ended, and the next one may still be in time.
+        return False
+
     def dropped_output(self, within_s: float) -> list[ContainerID]:
         oldest = trio.current_time() - within_s
         self._dropped_at = {container_id: at for container_id, at in self._dropped_at.items() if at >= oldest}
