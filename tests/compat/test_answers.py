@@ -307,10 +307,10 @@ def test_an_inspection_during_a_start_shows_its_outcome(engine: Engine) -> None:
     def wrong() -> object:
         container = create(engine, "sleep", "1000")
         starter = threading.Thread(target=engine.request, args=("POST", f"/containers/{container}/start"))
+        began = time.monotonic()
         starter.start()
         while starter.is_alive() and not any(glob.glob(f"/sys/fs/cgroup/{p.format(container)}") for p in patterns):
             pass
-        began = time.monotonic()
         state = engine.json(f"/containers/{container}/json")["State"]
         has_given_up = time.monotonic() - began >= START_WAIT_S
         starter.join()

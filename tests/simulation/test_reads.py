@@ -30,7 +30,7 @@ def test_reads_do_not_wait_for_a_driver_that_does_not_answer(tmp_path: Path, ver
                 began = trio.current_time()
                 for path in READS:
                     await world.ask("GET", path, status=200)
-                assert trio.current_time() == began
+                    assert trio.current_time() == began, path
             go_on.set()
         await world.at_rest()
         assert world.state("web").status is (Status.EXITED if ends else Status.RUNNING)

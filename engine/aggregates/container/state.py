@@ -105,6 +105,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """A process was started and its end is not reported yet. The pid may be unknown: a restarted engine can find the
     exit of a process whose start it did not see."""
     pid: int = 0
+    start_requested_at: int = 0
     started_at: int = 0
     finished_at: int = 0
     exit_code: int = 0
@@ -345,6 +346,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
     state = replace(
         state,
         run=event.run,
+        start_requested_at=event.at,
         restart_due_at=0,
         stop=None,
         manually_stopped=False,

@@ -22,9 +22,9 @@ from engine.api.shapes.container_filters import ContainerFilter
 from engine.api.shapes.container_rows import ContainerRows
 from engine.eventlog.vault import open_strings
 
-START_WAIT_S = 2.0
-"""How long an inspection waits for a start in progress; dockerd waits without a limit. cAdvisor inspects a container
-when its cgroup appears, and ignores it from then on if it is not running."""
+START_WAIT_S = 1.0
+"""Inspections wait for a start until it is this old, so a start that hangs does not delay them. cAdvisor inspects a
+container when its cgroup appears, and ignores it from then on if it is not running."""
 
 
 def blueprint(context: ApiContext) -> Blueprint:
@@ -46,7 +46,8 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         state = context.views.containers.find(name)
         if state.starting and "at" not in request.args:
-            with trio.move_on_after(START_WAIT_S):
+            age_s = abs(context.clock.now_ns() - state.start_requested_at) / 1e9
+            with trio.move_on_after(max(0.0, START_WAIT_S - age_s)):
                 await context.pump.until(CONTAINER, state.container_id, lambda now: not now.starting)
             state = context.views.containers.find(state.container_id)
         inspection = reads.inspect(state, request.api_version)
