@@ -97,7 +97,7 @@ def stop_of_what_would_always_restart(engine: Engine) -> None:
 @told(rf"{WHO} stopped web {WHEN} while it waited to be started again\. Before, web failed {WHEN}: {OWN_CODE} 1\. .*")
 def stop_between_two_restarts(engine: Engine) -> None:
     run(engine, "exit 1", "--restart", "always")
-    engine.wait_for(lambda: int(state(engine, "{{.RestartCount}}")) >= 4)
+    engine.wait_for(lambda: int(state(engine, "{{.RestartCount}}")) >= 5)  # The next pause is over three seconds.
     until(engine, "restarting")
     engine.cli("stop", "web")
 

@@ -19,7 +19,7 @@ from engine.aggregates.values.log_subject import LogSubject
 from engine.drivers.linux.logs.shipper import bounded_http, server, session
 from engine.drivers.linux.logs.shipper.destination import DestinationError
 from engine.drivers.linux.logs.shipper.splunk import Splunk
-from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE
+from engine.drivers.linux.runtime.supervisor.logs.outlet import ACK_SIZE, DROPPED
 from engine.drivers.linux.runtime.supervisor.logs.shipped import entries
 from engine.drivers.linux.runtime.supervisor.logs.shipper_link import HEAD, LAST
 
@@ -48,7 +48,10 @@ def shipping(service: Collector, lines: Sequence[bytes]) -> Iterator[BinaryIO]:
         sent = [*entries("stdout", [(line, None) for line in lines], 1), END]
         ours.sendall(b"".join(sent))
         yield answers
-        assert answers.read(ACK_SIZE * len(sent)) == b"".join(each[-ACK_SIZE:] for each in sent)
+        expected, received = b"".join(each[-ACK_SIZE:] for each in sent), b""
+        while len(received.replace(DROPPED, b"")) < len(expected) and (more := answers.read1()):
+            received += more
+        assert received.replace(DROPPED, b"") == expected
 
 
 @settings(max_examples=40, deadline=None)

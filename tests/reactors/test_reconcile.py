@@ -150,12 +150,14 @@ class Refusing:
 
     async def prepare(self) -> None: ...
 
+    async def release_unclaimed(self) -> None: ...
+
     async def recovered(self, before: tuple[()]) -> tuple[()]:
         return before
 
     def recovery(self) -> Reconcile:
         views = SimpleNamespace(containers=[], networks=[], execs=[])
-        ports = SimpleNamespace(runtime=self, networks=self)
+        ports = SimpleNamespace(runtime=self, networks=self, resolver=self)
         reactor_context = SimpleNamespace(views=views, clock=SimpleNamespace(now_ns=lambda: 0), ports=ports)
         return Reconcile(*cast("Any", (reactor_context, None, self)))
 

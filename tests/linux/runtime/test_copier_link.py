@@ -19,7 +19,6 @@ pytestmark = pytest.mark.root
 async def test_output_is_copied_if_descriptors_were_short_until_after_the_exit(
     port: RuntimeFixture, has_copier: bool
 ) -> None:
-    await until(lambda: port.runtime._has_gates)
     if has_copier:
         await sleeper(port)
     launch, supervisor = port.launch("echo", "ahoy"), (await port.runtime._connection.request("hello"))["pid"]

@@ -20,12 +20,6 @@ from tests.support.containers import RuntimeFixture, cgroups_of, logged
 pytestmark = [pytest.mark.root, pytest.mark.both_ways]
 
 
-@pytest.fixture
-async def port(port: RuntimeFixture) -> RuntimeFixture:
-    await until(lambda: port.runtime._has_gates)
-    return port
-
-
 def members(launch: Launch) -> set[int]:
     groups = cgroups_of(launch.container_id)
     return {int(pid) for group in groups for pid in Path(group, "cgroup.procs").read_text().split()}

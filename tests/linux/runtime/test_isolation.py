@@ -233,14 +233,14 @@ async def test_namespaces_of_another_container_are_joined(port: RuntimeFixture) 
     ]
 
 
-async def test_a_pid_that_is_no_longer_the_containers_is_refused(port: RuntimeFixture) -> None:
+async def test_a_pid_that_is_no_longer_the_containers_is_refused(port: RuntimeFixture, tmp_path: Path) -> None:
     """As if the container had ended, and its pid had gone to a process of the host or to another container."""
     first, pid = await donor(port)
     for reused_pid, owner in ((os.getpid(), first.container_id), (pid, "e" * 64)):
         launch = port.launch("true", shared=oci.Shared(network=f"/proc/{reused_pid}/ns/net"))
         with pytest.raises(PortError, match=f"container {owner} is not running"):
             await port.runtime.start(replace(launch, namespace_owners={reused_pid: owner}))
-        networking = LinuxNetworking(confirm_pid=port.runtime.confirm)
+        networking = LinuxNetworking(tmp_path, confirm_pid=port.runtime.confirm)
         with pytest.raises(PortError, match="the container is not running"):
             await networking.sandboxes.enter(owner, reused_pid)
     os.close(await networking.sandboxes.enter(first.container_id, pid))
