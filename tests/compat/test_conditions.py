@@ -148,8 +148,10 @@ def test_an_engine_that_cannot_start_containers_is_not_healthy() -> None:
         engine.cli("run", "-d", "busybox", "sleep", "999")
         pid, kinds = engine.process.pid, {"descriptors", "disk", "supervisor"}
         with contextlib.ExitStack() as damage:
-            (ballast := engine.exec_root / "ballast").write_bytes(bytes(7 << 20))
+            with pytest.raises(OSError, match="No space left"):
+                (ballast := engine.exec_root / "ballast").write_bytes(bytes(8 << 20))
             damage.callback(ballast.unlink)
+            assert "No space left" in engine.cli("run", "--rm", "busybox", "true", check=False).stderr
             for supervisor in engine.supervisors():
                 os.kill(supervisor, signal.SIGSTOP)
                 damage.callback(os.kill, supervisor, signal.SIGCONT)
@@ -160,4 +162,5 @@ def test_an_engine_that_cannot_start_containers_is_not_healthy() -> None:
             examined = doctor(engine)
             assert (examined.returncode, "the supervisor does not answer" in examined.stdout) == (1, True)
         engine.wait_for(lambda: not conditions(engine), NOTICED_S)
+        assert doctor(engine).stdout == "log and kernel agree\n"
         engine.cli("run", "--rm", "busybox", "true")

@@ -46,10 +46,14 @@ class Groups:
         dying = self._dying.pop(container, None)
         if dying is not None:
             cgroups.remove(dying)  # a start right after a forget must not inherit the old counters
-        if group["trees"]:
-            with open(f"{self._directory}/{container}", "wb") as claim:
-                claim.write(os.fsencode(group["trees"][0]["path"]))
         self._live[container] = group
+        if group["trees"]:
+            try:
+                with open(f"{self._directory}/{container}", "wb") as claim:
+                    claim.write(os.fsencode(group["trees"][0]["path"]))
+            except OSError:  # A full disk leaves an empty file.
+                self.discard(container)
+                raise
 
     def claim_process(self, container: str, pid: int) -> None:
         """Record the first process of a container without a cgroup, so that the next supervisor can kill it."""
