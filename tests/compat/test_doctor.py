@@ -132,6 +132,13 @@ def test_a_bridge_without_its_address_gets_it_again(engine: Engine) -> None:
         engine.in_namespace("ip", "addr", "flush", "dev", "docker0")
 
 
+def test_a_bridge_without_its_route_gets_it_again(engine: Engine) -> None:
+    serve(engine)
+    with repaired_unasked(engine, ("bridge route", "missing")):
+        engine.in_namespace("ip", "route", "flush", "dev", "docker0")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
 def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> None:
     """WIN-05: a deleted element, a deleted rule, an additional rule, and a whole table."""
     serve(engine)

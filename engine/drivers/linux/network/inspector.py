@@ -1,4 +1,4 @@
-"""Compares networks and endpoints with the log: bridges, their addresses, veths, published ports, the firewall.
+"""Compares networks and endpoints with the log: bridges, addresses, routes, veths, published ports, the firewall.
 
 Owns: classifying differences, and selecting the repair. Does not know: the inside of a container's namespace, which the
 container may change, and links without the engine's name or mark.
@@ -32,7 +32,7 @@ from engine.drivers.ports.network import NetworkSpec
 from engine.errors import Fault, PortError
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
-OPENING, PARENT_LINK = "link opening", "parent interface"
+OPENING, PARENT_LINK, ROUTE = "link opening", "parent interface", "bridge route"
 SWARM_TABLE = "swarm firewall table"
 POLL_S = 5.0
 
@@ -58,6 +58,7 @@ class LinuxNetworkInspector:
         found = {link.name: link for link in links.all_links(self._kernel.route)}
         return [
             *self._bridges(ledger, found),
+            *self._routes(ledger, found),
             *self._veths(ledger, found),
             *self._kernel.firewall.look(_rules(ledger.networks), _rules(ledger.changing)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
@@ -102,6 +103,22 @@ class LinuxNetworkInspector:
             if mark is not None and mark.network_id not in known:
                 kind = BRIDGE if link.kind == "bridge" else PARENT_LINK
                 differences.append(_difference(kind, Deviation.STRAY, link.name))
+        return differences
+
+    def _routes(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
+        """Check the IPv4 routes that the kernel adds with a bridge's addresses. A bridge in a VRF has its own table."""
+        bridges = {link.name: link for link in self._own(found) if link.up and not link.master}
+        destinations = set(links.route_destinations(self._kernel.route))
+        differences = []
+        for spec in _bridged(ledger.networks):
+            bridge = bridges.get(networks.bridge_name(spec))
+            for address, length in networks.host_addresses(spec):
+                subnet = ipaddress.ip_interface((address, length)).network
+                if bridge is None or subnet.version == 6 or length == 32 or str(subnet) in destinations:
+                    continue
+                if (address, length) in links.addresses_of(self._kernel.route, bridge.index):
+                    subject = f"{bridge.name} {subnet}"
+                    differences.append(_difference(ROUTE, Deviation.MISSING, subject, spec.network_id))
         return differences
 
     def _own(self, found: dict[str, Link]) -> list[Link]:
@@ -208,6 +225,10 @@ class LinuxNetworkInspector:
                 self._networks.remove_bridge(difference.subject)
             case "veth" | "parent interface":
                 self._networks.delete_link(difference.subject)
+            case "bridge route":
+                bridge, subnet = difference.subject.split()
+                if link := links.find(self._kernel.route, bridge):
+                    netlink.transact(self._kernel.route, [links.new_route(link.index, subnet, "")])
             case "link opening":
                 self._kernel.firewall.close_between(difference.subject)
             case "published port" if difference.deviation is Deviation.STRAY:

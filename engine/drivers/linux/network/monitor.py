@@ -18,6 +18,7 @@ from pyroute2.netlink.marshal import Marshal
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, NFNLGRP_NFTABLES, nfgen_msg, nftsocket
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from engine.drivers.linux.network import netlink
 from engine.drivers.linux.network.ruleset import TABLE
@@ -45,6 +46,15 @@ class _NamedLink(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
 
 class _Address(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
     fields = ifaddrmsg.fields
+
+
+class _Other(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
+    """Only its header is decoded."""
+
+
+class _Route(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
+    fields = rtmsg.fields
+    nla_map = ((4, "RTA_OIF", "uint32"),)
 
 
 class _Change(nfgen_msg):  # type: ignore[misc]  # pyroute2 has no types
@@ -75,9 +85,10 @@ class Monitor:
 
     def __init__(self, own_thread: str) -> None:
         self._own_thread = own_thread
-        groups = rtnl.RTMGRP_LINK | rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR
+        groups = rtnl.RTMGRP_LINK | rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR | rtnl.RTMGRP_IPV4_ROUTE
         self._route = netlink.subscribe(netlink.ROUTE, groups)
-        self._route_decoder = _Decoder({rtnl.RTM_NEWLINK: _Link, rtnl.RTM_DELLINK: _Link}, _Address)
+        classes = {rtnl.RTM_NEWLINK: _Link, rtnl.RTM_DELLINK: _Link, rtnl.RTM_DELROUTE: _Route}
+        self._route_decoder = _Decoder(classes | dict.fromkeys((rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR), _Address), _Other)
         self._netfilter = netlink.subscribe(netlink.NETFILTER, 1 << (NFNLGRP_NFTABLES - 1))
         self._netfilter_decoder = _Decoder({_NEW_GENERATION: _Generation}, _Change)
         self._transaction: set[tuple[str, str]] = set()
@@ -126,13 +137,15 @@ class Monitor:
             await wait_for(self._netfilter)
 
     async def _read_links(self, earlier: dict[int, nlmsg]) -> bool:
-        """Collect the links that are gone, down or off their bridge. Return whether a bridge has lost an address."""
+        """Collect the links that are gone, down or off their bridge. Return whether a bridge has lost an address or
+        a route."""
         lost_address = False
         messages = await _read(self._route, self._route_decoder)
         bridges = set(self.bridges.copy().values())
         for message in messages:
-            kind, index = message["header"]["type"], message["index"]
-            if kind == rtnl.RTM_DELADDR:
+            kind = message["header"]["type"]
+            index = message.get_attr("RTA_OIF") if isinstance(message, _Route) else message.get("index")
+            if kind in (rtnl.RTM_DELADDR, rtnl.RTM_DELROUTE):
                 lost_address |= index in bridges
             # A veth is followed as a port: its bridge reports RTM_DELLINK when it leaves, for whatever reason.
             elif isinstance(message, _Link) and (index in bridges or message["family"] == socket.AF_BRIDGE):
