@@ -317,3 +317,19 @@ async def test_a_copy_keeps_only_the_links_among_its_own_files(
     await trees.edit(STEP, (BASE,), [copy("/", "/app/")], [(CONTEXT,)])
     copies = [where(storage, STEP) / "app" / name for name in ("d/a", "d/b", "e/c", "d/single")]
     assert [(path.read_bytes(), path.stat().st_nlink) for path in copies] == [(b"a", 3)] * 3 + [(b"single", 1)]
+
+
+async def test_a_digest_covers_the_parents_of_selected_files(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+    await trees.receive(CONTEXT, archive({"a/": None, "a/x": b"", "b/": None, "b/x": b"", "c/": None, "c/x": b""}))
+    selections = [Selection(path="/", include=(f"{name}/x",)) for name in "abc"]
+    before = await trees.digests((CONTEXT,), selections)
+    (where(storage, CONTEXT) / "b").chmod(0o701)
+    after = await trees.digests((CONTEXT,), selections)
+    assert [old == new for old, new in zip(before, after, strict=True)] == [True, False, True]
+
+
+async def test_a_digest_tells_a_match_from_the_entry_of_a_matched_directory(trees: LinuxBuildTrees) -> None:
+    await trees.receive(CONTEXT, archive({"d/": None, "d/x": b"1"}))
+    await trees.receive(BASE, archive({"d/": None, "x": b"1"}))
+    everything = [Selection(path="*", wildcard=True)]
+    assert await trees.digests((CONTEXT,), everything) != await trees.digests((BASE,), everything)

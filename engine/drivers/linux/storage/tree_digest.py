@@ -42,7 +42,8 @@ class TreeDigest:
                 fd = self._root.directory(place)
                 try:
                     total.update(_head(f"/proc/self/fd/{fd}/.", found))
-                    self._directory(fd, b"", total, selected)
+                    self._directory(fd, b"", total, selected, [])
+                    total.update(b"/")  # Otherwise its last entry would look like the next path.
                 finally:
                     os.close(fd)
             else:
@@ -54,17 +55,28 @@ class TreeDigest:
                     os.close(fd)
         return f"sha256:{total.hexdigest()}" if found else ""
 
-    def _directory(self, fd: int, below: bytes, total: hashlib._Hash, selected: Selection | None) -> None:
+    def _directory(
+        self, fd: int, below: bytes, total: hashlib._Hash, selected: Selection | None, parents: list[bytes]
+    ) -> None:
+        """parents: the entries of the directories above that are not in the digest yet. A copy creates them with their
+        attributes as soon as something below is selected."""
         for name in sorted_names(fd):
             path = joined(below, name)
             found = os.stat(name, dir_fd=fd, follow_symlinks=False)
             wanted = selected is None or selected(os.fsdecode(path))
+            if wanted and parents:
+                total.update(b"".join(parents))
+                parents.clear()
             if stat.S_ISDIR(found.st_mode):
                 child = os.open(name, _FLAGS, dir_fd=fd)
                 try:
+                    entry = path + b"\0" + _head(f"/proc/self/fd/{child}/.", found)
                     if wanted:
-                        total.update(path + b"\0" + _head(f"/proc/self/fd/{child}/.", found))
-                    self._directory(child, path, total, selected)
+                        total.update(entry)
+                    else:
+                        parents.append(entry)
+                    self._directory(child, path, total, selected, parents)
+                    del parents[-1:]
                 finally:
                     os.close(child)
             elif wanted:
