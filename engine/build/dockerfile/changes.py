@@ -50,7 +50,7 @@ class _Editor:
     def __init__(self, config: ContainerConfig, rules: Rules) -> None:
         self.config = config
         self._rules = rules
-        self._environment = dict(entry.partition("=")[::2] for entry in config.env or ())
+        self._environment = dict(entry.split("=", 1) for entry in config.env or () if "=" in entry)
         self._linter = Linter(Choice(skips_all=True))
         self._has_own_command = False
         self._characters_left = EXPANDED_MAX
@@ -67,7 +67,10 @@ class _Editor:
                 return self._with_command(instruction)
             case instructions.Env():
                 self._environment |= self._pairs(instruction.pairs)
-                return replace(config, env=tuple(f"{name}={value}" for name, value in self._environment.items()))
+                # A name without a value unsets the variable.
+                entries = {entry.partition("=")[0]: entry for entry in config.env or ()}
+                entries |= {name: f"{name}={value}" for name, value in self._environment.items()}
+                return replace(config, env=tuple(entries.values()))
             case instructions.Label():
                 return replace(config, labels={**(config.labels or {}), **self._pairs(instruction.pairs)})
             case instructions.Expose():

@@ -26,6 +26,11 @@ def test_environment_is_set_replaced_and_expanded() -> None:
     assert after("ENV D=${A}-$A", config=config).env[-1] == "D=3-3"  # type: ignore[index]  # it is set
 
 
+def test_an_unset_variable_stays_unset() -> None:
+    config = after("ENV A=${UNSET-default} SET=1", config=ContainerConfig(env=("UNSET", "SET")))
+    assert config.env == ("UNSET", "SET=1", "A=default")
+
+
 def test_values_are_expanded_as_in_a_dockerfile() -> None:
     config = after('ENV B=b.txt Q="it\'s"', "LABEL stem=${B%.txt} default=${U-d} twice=$Q$Q quoted=\"'$B'\"")
     assert config.labels == {"stem": "b", "default": "d", "twice": "it'sit's", "quoted": "'b.txt'"}
