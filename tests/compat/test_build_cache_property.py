@@ -123,3 +123,13 @@ def test_a_cached_build_equals_one_from_nothing(engine: Engine, tmp_path: Path) 
         cached[copy] = built_files(engine, project.folder)
     for copy, files in cached.items():
         assert files == built_files(engine, copy, "--no-cache"), copy
+
+
+def test_no_cache_sends_a_file_whose_size_and_time_are_unchanged(engine: Engine, tmp_path: Path) -> None:
+    install_buildx(engine)
+    for version in "12":
+        (folder := tmp_path / version / "app").mkdir(parents=True)
+        (folder / "Dockerfile").write_text("FROM scratch\nCOPY version /\n")
+        (folder / "version").write_text(version)
+        os.utime(folder / "version", (1, 1))
+        assert built_files(engine, folder, "--no-cache")["version"][-1] == version.encode()

@@ -242,7 +242,8 @@ class Sessions:
 
     async def receive(self, build: Build, name: str, vertex: Vertex) -> Result:
         """Return a folder of the client. Only files that changed since the last transfer of the same folder are
-        requested, unless the source asks for all (`local.differ=none`): a change need not alter size or time."""
+        requested, unless the source (`local.differ=none`) or `--no-cache` asks for all: a change need not alter size or
+        time."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are received"
         session = await self.named(build, source.attributes.get("local.session", ""))
@@ -261,7 +262,8 @@ class Sessions:
             is_incremental = source.attributes.get("local.differ") != "none"
             last = self.kept.take(build, key) if is_incremental else None
             # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
-            previous = last.part if last and session.shared_key else None
+            is_trusted = session.shared_key and build.options.get("no-cache") != ""
+            previous = last.part if last and is_trusted else None
             build.parts.add(part)
 
             def show(done: int, _total: int, completed: int = 0) -> None:
