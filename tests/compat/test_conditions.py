@@ -21,6 +21,7 @@ from tests.compat.test_dead_share import send
 from tests.support.certificates import Authority
 from tests.support.engine import ROOT, Engine
 from tests.support.plugins import Stub, connected, exchange
+from tests.support.processes import resolvers
 from tests.support.share import mounted_share
 
 pytestmark = pytest.mark.root
@@ -135,7 +136,7 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
         assert "This has not ended" not in host.replay("why").stdout
 
 
-def test_an_engine_that_cannot_start_containers_is_not_healthy() -> None:
+def test_stalled_helpers_and_exhausted_resources_are_reported() -> None:
     engine = Engine()
     engine.exec_root.mkdir()
     kernel.mount("tmpfs", str(engine.exec_root), "tmpfs", 0, "size=8m")
@@ -145,16 +146,18 @@ def test_an_engine_that_cannot_start_containers_is_not_healthy() -> None:
         stack.callback(engine.close)
         engine.start()
         engine.load_busybox()
-        engine.cli("run", "-d", "busybox", "sleep", "999")
-        pid, kinds = engine.process.pid, {"descriptors", "disk", "supervisor"}
+        engine.cli("network", "create", "named")
+        engine.cli("run", "-d", "--network=named", "busybox", "sleep", "999")
+        stalled = (*engine.supervisors(), *engine.wait_for(lambda: resolvers(engine.exec_root)))
+        pid, kinds = engine.process.pid, {"descriptors", "disk", "resolver", "supervisor"}
         with contextlib.ExitStack() as damage:
             with pytest.raises(OSError, match="No space left"):
                 (ballast := engine.exec_root / "ballast").write_bytes(bytes(8 << 20))
             damage.callback(ballast.unlink)
             assert "No space left" in engine.cli("run", "--rm", "busybox", "true", check=False).stderr
-            for supervisor in engine.supervisors():
-                os.kill(supervisor, signal.SIGSTOP)
-                damage.callback(os.kill, supervisor, signal.SIGCONT)
+            for process in stalled:
+                os.kill(process, signal.SIGSTOP)
+                damage.callback(os.kill, process, signal.SIGCONT)
             limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{pid}/fd")) + 16, limits[1]))
             damage.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)

@@ -236,6 +236,10 @@ class Resolver(Protocol):
         """Close the sockets of a sandbox, which may keep its namespace alive a little longer. Idempotent."""
         ...
 
+    async def is_responsive(self, timeout_s: float) -> bool:
+        """Return whether the resolver answers in time. True if no sandbox needs it."""
+        ...
+
     async def release_unclaimed(self) -> None:
         """Stop serving the sandboxes of an earlier engine for which this one has not called `serve`."""
         ...

@@ -13,7 +13,7 @@ from engine.aggregates.values.volume_drivers import PLUGIN
 from engine.reactors.base import ReactorContext
 
 ANSWER_TIMEOUT_S = 4.0
-"""How long a share, a plugin or the supervisor may take to answer a probe."""
+"""How long a share, a plugin or another process may take to answer a probe."""
 DROPPED_RECENTLY_S = 10.0
 EXPIRES_SOON_NS = 14 * 86_400 * 10**9
 _LOW_SHARE, _LOW_BYTES_MAX = 0.02, 1 << 30
@@ -135,6 +135,14 @@ async def supervisor(context: ReactorContext) -> list[Condition]:
     return [Condition(kind="supervisor", cause=cause, remedy=remedy)]
 
 
+async def resolver(context: ReactorContext) -> list[Condition]:
+    if await context.ports.resolver.is_responsive(ANSWER_TIMEOUT_S):
+        return []
+    cause = "the resolver does not answer, so containers on user-defined networks cannot look up names"
+    remedy = f"The engine replaces it within a minute. If this recurs, see {context.config.exec_root}/resolver.log."
+    return [Condition(kind="resolver", cause=cause, remedy=remedy)]
+
+
 async def forwarding(context: ReactorContext) -> list[Condition]:
     if context.ports.host.is_forwarding():
         return []
@@ -185,4 +193,4 @@ def _plugins_in_use(context: ReactorContext) -> set[str]:
     return names - {"", "none"}
 
 
-PROBES = (disk, exec_root, descriptors, supervisor, forwarding, shares, plugins)
+PROBES = (disk, exec_root, descriptors, supervisor, resolver, forwarding, shares, plugins)

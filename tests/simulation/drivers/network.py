@@ -255,6 +255,9 @@ class SimulatedResolver:
     def watch(self, container_id: ContainerID, pid: int) -> None:
         pass
 
+    async def is_responsive(self, timeout_s: float) -> bool:
+        return True
+
     async def release_unclaimed(self) -> None:
         pass
 

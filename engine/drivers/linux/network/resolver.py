@@ -147,6 +147,16 @@ class LinuxResolver:
         for container_id in list(self._unclaimed):
             await self.stop_serving(container_id)
 
+    async def is_responsive(self, timeout_s: float) -> bool:
+        for _ in range(2):  # The first attempt may fall between two processes.
+            if not self._sandboxes:
+                return True
+            if self._process is None:
+                await trio.sleep(timeout_s / 2)
+            elif await self._process.ping(timeout_s / 2):
+                return True
+        return not self._sandboxes
+
     def publish(self, network_id: NetworkID, records: Sequence[NameRecord], *, remote: bool = False) -> None:
         request = protocol.SetRecords(network_id=network_id, remote=remote, records=tuple(records))
         key = (network_id, remote)

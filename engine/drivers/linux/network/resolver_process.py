@@ -26,6 +26,8 @@ from engine.drivers.linux.sandbox.policy import Policy
 
 REPLY_TIMEOUT_S = 30.0
 """A resolver that needs longer is considered hung."""
+TAKE_OVER_TIMEOUT_S = 5.0
+"""Shorter, because the start of the engine waits for it."""
 CONNECTION_ERRORS = (OSError, EOFError, msgspec.DecodeError, trio.TooSlowError)
 POLICY = Policy(
     syscalls=frozenset({"accept4", "epoll_create1", "epoll_ctl", "epoll_pwait", "epoll_wait", "socketpair"}),
@@ -69,7 +71,7 @@ class ResolverProcess:
     async def receive_sandboxes(self) -> dict[ContainerID, SandboxSockets]:
         """Return the sockets that the resolver serves. It sends them once, at the start of the connection."""
         sandboxes: dict[ContainerID, SandboxSockets] = {}
-        with contextlib.ExitStack() as on_error, trio.fail_after(REPLY_TIMEOUT_S):
+        with contextlib.ExitStack() as on_error, trio.fail_after(TAKE_OVER_TIMEOUT_S):
             while True:
                 report, fds = await protocol.receive_report(self._channel)
                 on_error.callback(protocol.close_all, fds)
