@@ -61,7 +61,7 @@ async def test_what_is_copied_is_read_and_digested_like_its_source(trees: BuildT
 
 async def test_a_missing_source_leaves_no_part(trees: BuildTrees) -> None:
     await trees.write(CONTEXT, {"f": b""})
-    with pytest.raises(PortError, match="not found"):
+    with pytest.raises(PortError, match="lstat /none: no such file or directory"):
         await trees.edit(STEP, (), [copy("/none", "/", wildcard=False)], [(CONTEXT,)])
     assert await trees.parts() == (CONTEXT,)
 

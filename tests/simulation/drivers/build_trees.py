@@ -198,7 +198,7 @@ class SimulatedBuildTrees(Port):
     def _copied(self, copy: Copy, source: Tree) -> dict[str, bytes]:
         found, wanted = self._selected(source, copy.src), copy.src.strip("/")
         if not found and not copy.empty_wildcard:
-            raise PortError("edit tree", f'"{copy.src}": not found', fault=Fault.NOT_FOUND)
+            raise PortError("edit tree", f"lstat {copy.src}: no such file or directory", fault=Fault.NOT_FOUND)
         place = copy.dest.strip("/")
         if list(found) == [wanted] and not copy.dest.endswith("/"):
             return {place: found[wanted]}
