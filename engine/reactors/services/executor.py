@@ -50,7 +50,7 @@ from engine.reactors.services.node_volumes import OWNER, NodeVolumes
 from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import ROUTES, Router
 from engine.reactors.services.waiting import Notifier
-from engine.reactors.tasks import KeyedTasks
+from engine.reactors.tasks import RETRY_S_MIN, KeyedTasks
 
 WITHDRAWAL_S = 20.0
 """A task that is to be stopped waits at most this long for other nodes to take it out of their load balancers."""
@@ -310,15 +310,21 @@ async def remove_task(context: ReactorContext, task_id: TaskID, patience_s: floa
     """Stop and remove a task's container, with its anonymous volumes and its files. patience_s: limits its grace
     period. Idempotent."""
     key = container_of(task_id)
-    if context.newest(key).status not in (Status.ABSENT, Status.REMOVED):
+    while context.newest(key).status not in (Status.ABSENT, Status.REMOVED):
         await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.ABSENT and not now.starting)
+        settled_runs = context.container(key).settled_runs
         await _stop(context, task_id)
         with trio.move_on_after(patience_s):
             await context.pump.until(CONTAINER, key, lambda now: not now.alive)
-        with contextlib.suppress(Rejected):  # Its removal is in progress.
+        try:
             remove = c.RemoveContainer(container_id=key, at=context.clock.now_ns(), force=True, volumes=True)
             await context.application.execute(remove, cause=_cause(task_id))
+        except Rejected:  # Its removal is in progress, or a cancelled step has still requested its start.
+            if context.newest(key).run > settled_runs:
+                await trio.sleep(RETRY_S_MIN)
+                continue
         await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.REMOVING)
+        break
     context.ports.swarm().files.discard(task_id)
 
 

@@ -32,7 +32,7 @@ def test_a_seed_is_repeatable() -> None:
 
 
 def test_whatever_goes_wrong_services_end_as_asked_and_nothing_runs_twice() -> None:
-    """SWM-11, SWM-12, SWM-20, SWM-21."""
+    """SWM-11, SWM-12, SWM-20, SWM-21. Seed 3 found a task that is taken from its node while its start is committed."""
     assert "; 0 failed" in simulate("--services", "1", "2", "3", "4")
 
 
