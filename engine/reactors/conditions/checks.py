@@ -139,7 +139,7 @@ async def resolver(context: ReactorContext) -> list[Condition]:
     if await context.ports.resolver.is_responsive(ANSWER_TIMEOUT_S):
         return []
     cause = "the resolver does not answer, so containers on user-defined networks cannot look up names"
-    remedy = f"The engine replaces it within a minute. If this recurs, see {context.config.exec_root}/resolver.log."
+    remedy = f"The engine replaces it in about a minute. If this recurs, see {context.config.exec_root}/resolver.log."
     return [Condition(kind="resolver", cause=cause, remedy=remedy)]
 
 
