@@ -83,7 +83,10 @@ class Host:
             case effects.Start():
                 return self._start(state, at)
             case effects.StartAgain():
-                return self.start(state, c.StartContainer(container_id=of, at=at)) if effect.due_at <= at else ()
+                requested_at = self._record.requested_at.get((of, state.run + 1), at)
+                return (
+                    self.start(state, c.StartContainer(container_id=of, at=requested_at)) if effect.due_at <= at else ()
+                )
             case effects.End() | effects.Kill():
                 return self._end(state, effect, at)
             case effects.Freeze():

@@ -14,9 +14,17 @@ Run = tuple[str, int]
 
 
 class Record:
-    """starts: how a run began. ends: how it ended. asked: requested ends."""
+    """What the log says about each run.
+
+    Attributes:
+        requested_at: When its start was requested, in ns.
+        starts: How it began.
+        ends: How it ended.
+        asked: The runs whose end somebody requested.
+    """
 
     def __init__(self, history: Iterable[Recorded]) -> None:
+        self.requested_at: dict[Run, int] = {}
         self.starts: dict[Run, e.ContainerStarted | e.ContainerStartFailed] = {}
         self.ends: dict[Run, e.ContainerExited] = {}
         self.asked: set[Run] = set()
@@ -28,6 +36,7 @@ class Record:
             match recorded.event:
                 case e.ContainerStartRequested() as event:
                     runs[container] = event.run
+                    self.requested_at[container, event.run] = event.at
                     ending.discard(container)
                 case e.ContainerStarted() | e.ContainerStartFailed() as event:
                     self.starts[container, event.run] = event
