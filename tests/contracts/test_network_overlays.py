@@ -75,6 +75,36 @@ async def two_hosts() -> AsyncIterator[tuple[World, Side, Side]]:
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_probe_is_answered_only_if_a_packet_of_its_size_gets_through_the_tunnel(encrypted: bool) -> None:
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+
+        async def is_answered(size_bytes: int) -> bool:
+            return await near.overlays.probe(4097, far.peer, size_bytes, 30)
+
+        async def is_lost(size_bytes: int) -> bool:
+            return not await near.overlays.probe(4097, far.peer, size_bytes, 0.1)
+
+        async def on_far_host(*command: str) -> None:
+            await world.inside(world.outside_fd, lambda: subprocess.run(command, check=True))
+
+        assert await near.overlays.apply(near.path_to(far, encrypted)) == {}
+        assert await is_lost(0)
+        assert await far.overlays.apply(far.path_to(near, encrypted)) == {}
+        assert await is_answered(1390)
+        for hook in ("input", "output"):
+            chain = f"chain c {{ type filter hook {hook} priority 10; udp dport {4789 + encrypted} drop; }}"
+            await on_far_host("nft", f"table inet blocked {{ {chain}; }}")
+            assert await is_lost(0)
+            await on_far_host("nft", "delete table inet blocked")
+        if not encrypted:  # WireGuard fragments its packets.
+            subprocess.run(["ip", "link", "set", "uplink", "mtu", "1400"], check=True)
+            assert await is_lost(1351)
+        assert await is_answered(1350)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
 async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encrypted: bool) -> None:
     """NET-31, NET-34."""
     if encrypted and not wireguard_family():

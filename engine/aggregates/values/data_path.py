@@ -11,6 +11,8 @@ from engine.aggregates.values.ids import NetworkID
 
 ADDRESSES_MAX = 16
 """How many of its host's other addresses a node reports for each family."""
+PATH_FAULTS_MAX = 8
+"""How many broken paths a node keeps probing, and reports."""
 VirtualIPs = Mapping[str, tuple[str, ...]]
 """A virtual address, and the addresses of the same family that get its connections in turn."""
 
@@ -22,6 +24,20 @@ class DataPeer(msgspec.Struct, frozen=True, array_like=True):
     number: int
     address: str
     key: bytes = b""
+
+
+class PathFault(msgspec.Struct, frozen=True, array_like=True):
+    """A path to another node on which probes get no reply.
+
+    Attributes:
+        peer: That node's number.
+        port: The UDP port of VXLAN or WireGuard.
+        mtu: If only large packets are lost, the MTU that is needed between the nodes; otherwise 0.
+    """
+
+    peer: int
+    port: int
+    mtu: int = 0
 
 
 class Tunnel(msgspec.Struct, frozen=True, kw_only=True):

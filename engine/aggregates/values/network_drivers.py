@@ -79,6 +79,11 @@ def overlay_mtu(options: Mapping[str, str]) -> int:
     return int(options.get(MTU_OPTION, 1500)) - VXLAN_BYTES - (_WIREGUARD_BYTES if is_encrypted(options) else 0)
 
 
+def underlay_mtu(mtu: int, encrypted: bool, *, ipv6: bool) -> int:
+    """Return the MTU between the nodes that an overlay network with this inner MTU needs."""
+    return mtu + VXLAN_BYTES + (_WIREGUARD_BYTES if encrypted else 0) + (_IPV6_EXTRA_BYTES if ipv6 else 0)
+
+
 def over_ipv6(options: Mapping[str, str]) -> dict[str, str]:
     """Return the options of an overlay network with room for the longer outer header."""
     return {**options, MTU_OPTION: str(int(options.get(MTU_OPTION, 1500)) - _IPV6_EXTRA_BYTES)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from engine.aggregates.values.data_path import DataPath, VirtualIPs
+from engine.aggregates.values.data_path import DataPath, DataPeer, VirtualIPs
 from engine.aggregates.values.endpoints import Endpoint
 from engine.drivers.ports.csi import ClusterStorage
 
@@ -23,6 +23,16 @@ class Overlays(Protocol):
 
         Returns what does not work, by the id of a network or the place of a port ("" for a removal); the rest
         is applied.
+        """
+        ...
+
+    async def probe(self, vni: int, peer: DataPeer, size_bytes: int, timeout_s: float) -> bool:
+        """Send one packet to another node through a link of the applied path. Return whether that node has replied.
+
+        A node replies on all links of the path that it has applied. Replies are small.
+
+        Args:
+            size_bytes: As a container would count it, up to the link's MTU; 0 for the smallest. It is not fragmented.
         """
         ...
 

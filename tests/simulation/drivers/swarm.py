@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import trio
 
-from engine.aggregates.values.data_path import DataPath, VirtualIPs
+from engine.aggregates.values.data_path import DataPath, DataPeer, VirtualIPs
 from engine.aggregates.values.endpoints import Endpoint
 from engine.drivers.ports.swarm import SwarmDrivers
 from tests.simulation.drivers.csi import SimulatedStorage
@@ -16,6 +16,8 @@ from tests.simulation.drivers.csi import SimulatedStorage
 class SimulatedOverlays:
     def __init__(self) -> None:
         self.path = DataPath()
+        self.largest_packet: dict[str, int] = {}
+        """By a peer's address, the size of the largest probe that it answers; -1 for none."""
 
     async def use_key(self, private_key: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
@@ -25,6 +27,11 @@ class SimulatedOverlays:
         await trio.lowlevel.checkpoint()
         self.path = path
         return {}
+
+    async def probe(self, vni: int, peer: DataPeer, size_bytes: int, timeout_s: float) -> bool:
+        is_answered = size_bytes <= self.largest_packet.get(peer.address, size_bytes)
+        await trio.sleep(0 if is_answered else timeout_s)
+        return is_answered
 
     async def host_addresses(self) -> frozenset[str]:
         await trio.lowlevel.checkpoint()

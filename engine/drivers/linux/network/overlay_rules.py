@@ -27,6 +27,9 @@ _UNIQUE_LOCAL = "fd5c:9e37:41b8"
 TASK_SUBNET = f"{_UNIQUE_LOCAL}:1::/64"
 MESH_MARK = 0x07890000
 """The lower half is the number of the node through which a reply returns."""
+PROBE_MAC = bytes.fromhex("0180c200000e")
+"""The destination of probes. Bridges hand such frames to their host, so no container can send or receive them."""
+PROBE_MARK = 0x078A0000
 ENTRY_NODE = 0xFFFF
 """Stands for that node in the route of replies, until the packet leaves."""
 
@@ -130,6 +133,7 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
         chain input {{ type filter hook input priority -1;
             iifname "{OVERLAY_BRIDGE}*" drop
             iifname "{MESH_LINK}" ct state != {{ established, related }} drop
+            udp dport {path.port} @th,128,48 0x{PROBE_MAC.hex()} meta mark set {PROBE_MARK}
             iifname "{WIRE_LINK}" {tunneled} accept
             iifname "{WIRE_LINK}" drop
             {tunneled} meta nfproto != {outer.number:d} drop

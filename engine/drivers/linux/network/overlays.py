@@ -27,6 +27,7 @@ from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import veth_name
 from engine.drivers.linux.network.libnftables import Nftables
 from engine.drivers.linux.network.overlay_rules import IPV4, IPV6, RETURN_TABLE, Family
+from engine.drivers.linux.network.path_probes import PathProbes
 from engine.drivers.linux.network.ruleset import MESH_LINK
 from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.userland_proxy import Relays
@@ -60,6 +61,7 @@ class LinuxOverlays:
         """Those of the host. A node behind NAT advertises another."""
         self._hairpins: set[str] = set()
         self._wire: WireGuardLink | None = None
+        self._probes = PathProbes(kernel)
         self._relays = Relays(kernel.socket_to_containers)
         self._relayed: dict[str, tuple[Reservation, trio.CancelScope]] = {}
 
@@ -76,7 +78,11 @@ class LinuxOverlays:
         ports = path.mesh.ports if path.mesh else ()
         self._relay({port.place: port for port in ports if port.place in self._bound and (port.local or port.remote)})
         await self._kernel.links.call(partial(self._apply_ipv6, path, set(self._relayed), problems))
+        await self._probes.follow(path, path.own.address if path.own.address in self._addresses else "")
         return problems
+
+    async def probe(self, vni: int, peer: DataPeer, size_bytes: int, timeout_s: float) -> bool:
+        return await self._probes.probe(vni, peer, size_bytes, timeout_s)
 
     async def host_addresses(self) -> frozenset[str]:
         def read() -> frozenset[str]:
