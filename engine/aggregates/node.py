@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Rejected
 from engine.aggregates.values.cluster import NodeDescription, NodeID, NodeSpec, Role, check_version, refused
+from engine.aggregates.values.condition import Condition, same_conditions
 
 STOPPED = "the node has stopped"
 LEFT = "the node has left the swarm"
@@ -89,6 +90,13 @@ class ReportReplication(NodeCommand, frozen=True, kw_only=True):
     unreachable: str
 
 
+class ReportNodeConditions(NodeCommand, frozen=True, kw_only=True):
+    """Replace the list of what is wrong with a node that works."""
+
+    at: int
+    conditions: tuple[Condition, ...]
+
+
 class NumberNode(NodeCommand, frozen=True, kw_only=True):
     """Give a node its number in the routing mesh, unless it has one."""
 
@@ -151,6 +159,14 @@ class NodeReplicationChanged(Event, frozen=True, kw_only=True):
     unreachable: str = ""
 
 
+class NodeConditionsChanged(Event, frozen=True, kw_only=True):
+    """The list of what is wrong with a node has changed. `conditions` is the whole new list."""
+
+    NAME: ClassVar[str] = "node.conditions_changed"
+    at: int
+    conditions: tuple[Condition, ...] = ()
+
+
 class NodeNumbered(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "node.numbered"
     at: int
@@ -170,6 +186,7 @@ NodeEvent = (
     | NodeManagerChanged
     | NodeMoved
     | NodeReplicationChanged
+    | NodeConditionsChanged
     | NodeNumbered
     | NodeRemoved
 )
@@ -203,6 +220,7 @@ UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {
     NodeManagerChanged: LIVING,
     NodeMoved: LIVING,
     NodeReplicationChanged: LIVING,
+    NodeConditionsChanged: LIVING,
     NodeNumbered: LIVING,
 }
 
@@ -228,6 +246,13 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """In the routing mesh; 0 until the cluster has a service."""
     unreachable: str = ""
     """Why the leader's entries do not arrive at this manager; "" if they do."""
+    conditions: tuple[Condition, ...] = ()
+    """What is wrong with the node although it is ready. A node that is down has none."""
+
+    @property
+    def warnings(self) -> str:
+        """The conditions with their remedies, as one text."""
+        return " ".join(f"{condition.cause}. {condition.remedy}" for condition in self.conditions)
 
     @property
     def runs_tasks(self) -> bool:
@@ -260,7 +285,7 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
         case NodeReady():
             return replace(now, description=event.description, address=event.address, message="")
         case NodeWentDown():
-            return replace(now, message=event.message, down_at=event.at)
+            return replace(now, message=event.message, down_at=event.at, conditions=())
         case NodeNumbered():
             return replace(now, number=event.number)
         case NodeManagerChanged():
@@ -271,6 +296,8 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
             return replace(now, manager_address=event.address)
         case NodeReplicationChanged():
             return replace(now, unreachable=event.unreachable)
+        case NodeConditionsChanged():
+            return replace(now, conditions=event.conditions)
         case NodeRemoved():
             return now
         case _:
@@ -285,6 +312,7 @@ NodeCommands = (
     | ReportManager
     | MoveNode
     | ReportReplication
+    | ReportNodeConditions
     | NumberNode
     | RemoveNode
 )
@@ -321,6 +349,10 @@ def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
             if not state.peer or state.unreachable == command.unreachable:
                 return ()
             return (NodeReplicationChanged(at=command.at, unreachable=command.unreachable),)
+        case ReportNodeConditions():
+            if state.status is not NodeStatus.READY or same_conditions(state.conditions, command.conditions):
+                return ()
+            return (NodeConditionsChanged(at=command.at, conditions=command.conditions),)
         case NumberNode():
             return () if state.number else (NodeNumbered(at=command.at, number=command.number),)
         case RemoveNode():

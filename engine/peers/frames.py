@@ -27,6 +27,8 @@ import trio
 
 from engine.aggregates.membership import NodeAddresses
 from engine.aggregates.values.cluster import Availability, ClusterID, NodeDescription, NodeID
+from engine.aggregates.values.condition import Condition
+from engine.aggregates.values.data_path import PathFault
 from engine.aggregates.values.service import TaskID
 from engine.drivers.ports.logs import LogQuery
 from engine.drivers.ports.peers import PeerGone as PeerGone
@@ -173,6 +175,15 @@ class Heard(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
     next_s: Annotated[float, msgspec.Meta(ge=0)] = math.inf
     forked: bool = False
+    down_peers: tuple[int, ...] = ()
+    """Of the nodes whose probes fail at this one, the numbers of those that are down."""
+
+
+class HealthReport(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a heartbeat that says what is wrong with the node's host, and which of its probes fail."""
+
+    conditions: tuple[Condition, ...] = ()
+    path_faults: tuple[PathFault, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -192,6 +203,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The `host:port` at which the node is reached as a manager."""
     withdrawn: tuple[TaskID, ...] | None = None
     """The draining tasks that are out of the node's load balancers; None from an earlier version."""
+    health: HealthReport | None = None
+    """None from an earlier version."""
 
 
 class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -210,6 +223,8 @@ class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Their node ids, by the addresses in `managers`."""
     unreachable: str = ""
     """Why the leader's entries do not arrive at this manager; "" if they do."""
+    conditions: tuple[Condition, ...] = ()
+    """Those of this node in the swarm's log."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):

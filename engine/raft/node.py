@@ -191,6 +191,11 @@ class Node:
         """
         self._raft.recovering = was_recovering or self._recorder.tail.position < position
 
+    @property
+    def committed(self) -> int:
+        """The index of the last entry that this member knows to be committed."""
+        return self._raft.log.committed
+
     def follower(self, peer: PeerID) -> Follower:
         """On the leader: return the state of replication to a member."""
         progress = self._raft.progress.get(peer)

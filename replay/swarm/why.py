@@ -94,12 +94,15 @@ class SwarmStories:
             for node_id, log in self.own_logs.items()
             for outage in outages(log.history(f"membership:{membership.SELF}"))[-1:]
         ]
-        listed = ", ".join(f"node {one.id} {one.status.value}" for one in managers)
+        listed = ", ".join(f"node {one.id} {_standing(one)}" for one in managers)
+        working = sum(not (one.unreachable or one.is_silent) for one in managers)
+        spare = max(0, working - (len(managers) // 2 + 1))
         return self.story(
             own,
             text,
             ("no leader", " ".join(leaderless)),
             ("managers", listed),
+            ("margin", f"{spare} more of {len(managers)} managers may be lost"),
             ("origin", self.did(own[0], "created it")),
             failure=failure,
         )
@@ -135,10 +138,13 @@ class SwarmStories:
                 text = self.went_down(downs.pop())
             case node.NodeStatus.READY if state.unreachable:
                 text = f"node {state.id} is ready, but as a manager it is unreachable: {state.unreachable}."
+            case node.NodeStatus.READY if state.conditions:
+                text = f"node {state.id} is ready, but {state.warnings}"
             case node.NodeStatus.READY:
                 text = f"node {state.id} is ready, and {role}."
             case _:
                 text = f"node {state.id} was admitted {self.times.at(own[0].time_ns)}, and has not reported since."
+        has_failed = bool(state.unreachable or state.conditions or state.message in _FAILURES)
         return self.story(
             own,
             text,
@@ -146,7 +152,7 @@ class SwarmStories:
             ("leadership", self._lost_leadership(state.id)),
             ("role", self.setting(own, "role")),
             ("availability", self.setting(own, "availability")),
-            failure=state.status in node.LIVING and bool(state.unreachable or state.message in _FAILURES),
+            failure=state.status in node.LIVING and has_failed,
         )
 
     def _lost_leadership(self, node_id: str) -> str:
@@ -237,3 +243,11 @@ class SwarmStories:
 def _with_person(recorded: Recorded) -> str:
     actor = recorded.cause.actor
     return words.sentence(recorded) + (f", by {person(actor)}" if is_person(actor) else "")
+
+
+def _standing(manager: node.NodeState) -> str:
+    """Return a manager's state, and what keeps it from doing its part."""
+    if manager.unreachable and manager.status is node.NodeStatus.READY:
+        return "ready but unreachable"
+    lags = any(condition.kind == "lag" for condition in manager.conditions)
+    return "ready but behind" if lags else manager.status.value

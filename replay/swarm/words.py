@@ -62,6 +62,8 @@ def of_swarm(event: Event) -> str:
             return f"advertises {event.addresses.advertise} to its swarm now"
         case node.NodeReplicationChanged():
             return f"unreachable as a manager: {event.unreachable}" if event.unreachable else "reachable as a manager"
+        case node.NodeConditionsChanged():
+            return "; ".join(condition.cause for condition in event.conditions) or "has no conditions any more"
         case node.NodeManagerChanged() | membership.MembershipRoleChanged():
             return f"became a {'manager' if event.peer else 'worker'}"
         case membership.MembershipQuorumChanged():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import enum
+from collections.abc import Iterable
 
 import msgspec
 
@@ -45,3 +46,8 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def sentence(self) -> str:
         return f"{self.cause} (since {self.since_text}). {self.remedy}"
+
+
+def same_conditions(first: Iterable[Condition], second: Iterable[Condition]) -> bool:
+    """Whether both name the same problems. A cause may contain a figure that keeps changing, so it does not count."""
+    return {(one.key, one.severity) for one in first} == {(one.key, one.severity) for one in second}

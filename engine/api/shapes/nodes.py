@@ -38,8 +38,8 @@ def node(state: NodeState, cluster: ClusterState, *, leads: bool, reachable: boo
     """leads, reachable: only used for managers."""
     spec: dict[str, Any] = {"Name": state.spec.name} if state.spec.name else {}
     status: dict[str, Any] = {"State": state.status.value}
-    if state.message:
-        status["Message"] = state.message
+    if message := state.message or state.warnings:
+        status["Message"] = message
     shape: dict[str, Any] = {
         "ID": state.id,
         **meta(state.version, state.created_at, state.updated_at),

@@ -14,9 +14,11 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import MEMBERSHIP
+from engine.aggregates.catalog import CONDITIONS, MEMBERSHIP
+from engine.aggregates.conditions import HOST
 from engine.aggregates.membership import SELF
 from engine.aggregates.values.cluster import NodeDescription
+from engine.aggregates.values.condition import Condition
 from engine.errors import PortError, ungrouped
 from engine.peers.frames import (
     HEARTBEAT_S,
@@ -24,6 +26,7 @@ from engine.peers.frames import (
     ORDERS,
     REMOVED,
     Frames,
+    HealthReport,
     Heard,
     Orders,
     PeerGone,
@@ -32,6 +35,7 @@ from engine.peers.frames import (
     Report,
     SessionHello,
 )
+from engine.planning.node_conditions import reportable
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.condition import NodeCondition
 from engine.reactors.cluster.identity import NodeIdentity
@@ -93,6 +97,8 @@ class Agent:
         """Why there is no session, for users; "" if there is one."""
         self.unreachable = ""
         """Why the leader's entries do not arrive at this manager, as the leader of the present session says."""
+        self.conditions: tuple[Condition, ...] = ()
+        """Those of this node in the swarm's log, as the leader of the present session says."""
         self.condition = NodeCondition(self.report_now)
 
     async def run(self) -> None:
@@ -141,6 +147,7 @@ class Agent:
                     nursery.cancel_scope.cancel()
         finally:
             self.unreachable, self.condition.session_began_at = "", math.inf
+            self.conditions = ()
             self._left.set()
             await connection.frames.aclose()
 
@@ -177,7 +184,13 @@ class Agent:
             problem=self.condition.problem,
             advertise=own.addresses.advertise,
             withdrawn=self.condition.withdrawn,
+            health=self.health(),
         )
+
+    def health(self) -> HealthReport:
+        """Return what the leader needs to know for this node's conditions."""
+        of_host = self._context.application.state(CONDITIONS, HOST).open
+        return HealthReport(reportable(of_host.values()), self.condition.path_faults)
 
     async def _obey(self, frames: Frames, nursery: trio.Nursery) -> None:
         while True:
@@ -186,7 +199,7 @@ class Agent:
             if silence.cancelled_caught:
                 raise PeerGone("the leader does not answer")
             if isinstance(orders, Heard):
-                self.forked = orders.forked
+                self.forked, self.condition.down_peers = orders.forked, orders.down_peers
                 self._pause.deadline = trio.current_time() + min(orders.next_s, self._period_s)
                 continue
             if isinstance(orders, Relayed):
@@ -203,6 +216,7 @@ class Agent:
             self._tried_at.clear()
             self._warned.clear()
             self.manager_ids, self.unreachable = orders.manager_ids, orders.unreachable
+            self.conditions = orders.conditions
             self.condition.session_began_at = min(self.condition.session_began_at, trio.current_time())
             await self._take(orders)
             await self.identity.take(orders.roots, orders.certificate, orders.retired)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection
 import trio
 
 from engine.aggregates.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
+from engine.aggregates.values.data_path import PathFault
 from engine.aggregates.values.service import TaskID
 from engine.reactors.services.waiting import Notifier
 
@@ -33,6 +34,9 @@ class NodeCondition:
         self.is_stranded = False
         """Whether the host has lost the address that the node advertises."""
         self.is_disk_full = False
+        self.path_faults: tuple[PathFault, ...] = ()
+        self.down_peers: tuple[int, ...] = ()
+        """The peers in `path_faults` that the leader knows to be down."""
 
     def confirm(self, withdrawn: Collection[TaskID]) -> None:
         """Replace `withdrawn`. If they are many, all nodes confirm the lowest ids first."""

@@ -23,6 +23,7 @@ from engine.aggregates.values.cluster import Role
 from engine.bulkhead import run_forever
 from engine.errors import PortError
 from engine.raft.messages import PeerID
+from engine.reactors.cluster.node_health import CHECK_S
 from engine.reactors.services.leader_loop import orchestrate
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ class LeaderDuties:
         nursery.start_soon(self._keep_members, name="members")
         nursery.start_soon(self._manager.sessions.watch, name="heartbeats")
         run_forever(nursery, "replication", self._watch_replication)
+        run_forever(nursery, "conditions of nodes", self._watch_health)
         run_forever(nursery, "draining tasks", self._manager.sessions.release_drained)
         run_forever(nursery, "cluster volumes", self._manager.services.volumes.run)
         run_forever(nursery, "network plugins", self._manager.services.call_network_plugins)
@@ -88,6 +90,15 @@ class LeaderDuties:
         run_forever(
             nursery, "orchestrator", partial(orchestrate, manager.log, manager.views, manager.now_ns, self.term)
         )
+
+    async def _watch_health(self) -> None:
+        manager, health = self._manager, self._manager.sessions.health
+
+        def report_own() -> None:
+            health.take(manager.node_id, manager.agent.health(), CHECK_S)
+            manager.agent.condition.down_peers = health.down_peers(manager.node_id)
+
+        await health.run(manager.views, manager.log.node, report_own, manager.now_ns, self.execute)
 
     async def _watch_replication(self) -> None:
         """Record in the log which managers the entries do not reach, so that all managers show the same."""

@@ -34,6 +34,7 @@ from engine.aggregates.membership import (
     ReportRole,
 )
 from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.condition import Condition
 from engine.bulkhead import run_forever
 from engine.drivers.ports.network import Networks
 from engine.errors import LogDamaged, PortError, ungrouped
@@ -179,6 +180,15 @@ class SwarmService:
     def certificate_validity(self) -> tuple[int, int] | None:
         """The start and the end (ns) of this node's certificate; None while the node does not run in a swarm."""
         return None if self._part is None else self._part.agent.identity.validity
+
+    @property
+    def node_conditions(self) -> tuple[Condition, ...]:
+        """The conditions that the swarm's log has for this node."""
+        if self._part is None:
+            return ()
+        if self._membership.peer and (node := self.manager.views.nodes.get(self._membership.node_id)):
+            return node.conditions
+        return self._part.agent.conditions
 
     @property
     def manager(self) -> Manager:

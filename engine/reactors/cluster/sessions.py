@@ -37,6 +37,7 @@ from engine.planning.node_claims import NAME_LENGTH_MAX, presentable, without_fo
 from engine.planning.services.withdrawals import withdrawn_tasks
 from engine.planning.swarm import is_address
 from engine.printable import printable
+from engine.reactors.cluster.node_health import NodeHealth
 
 if TYPE_CHECKING:
     from engine.reactors.cluster.manager import Manager
@@ -67,6 +68,7 @@ class Sessions:
         self._known: dict[NodeID, tuple[str, ...]] = {}
         """By node, the managers that it has reported to know."""
         self._withdrawn: dict[NodeID, frozenset[TaskID] | None] = {}
+        self.health = NodeHealth()
         self._last_warning = ""
         self._impostors: set[NodeID] = set()
         self._allowance = RateLimit(BURST, REFILL_S)
@@ -113,10 +115,11 @@ class Sessions:
             self._last_warning = error.message
             return b""
 
-    def receipt(self) -> Heard:
+    def receipt(self, node_id: NodeID) -> Heard:
         """Return the answer to a heartbeat."""
         period_s = self.period_s
-        return Heard(period_s - trio.current_time() % (period_s / BATCHES), self._manager.knows_of_fork)
+        next_s = period_s - trio.current_time() % (period_s / BATCHES)
+        return Heard(next_s, self._manager.knows_of_fork, self.health.down_peers(node_id))
 
     def orders(self, node_id: NodeID) -> Orders | None:
         """Return None for a node that is no longer part of the cluster."""
@@ -133,6 +136,7 @@ class Sessions:
             history=manager.history,
             retired=manager.retired,
             unreachable=node.unreachable,
+            conditions=node.conditions,
         )
 
     def _manager_ids(self) -> dict[str, str]:
@@ -147,6 +151,7 @@ class Sessions:
         self._heard[node_id] = trio.current_time()
         self._known[node_id] = tuple(each for each in self._manager_ids() if each in report.managers)
         self._withdrawn[node_id] = None if report.withdrawn is None else frozenset(report.withdrawn)
+        self.health.take(node_id, None if report.leaving else report.health, self.period_s)
         if report.withdrawn:
             self._manager.agent.condition.withdrawals.notify()
         at = self._manager.now_ns()
@@ -285,7 +290,7 @@ class _Session:
             self._nursery.start_soon(self._renew)
         if not (self._is_sending or report.leaving):  # Orders are an answer too.
             self._is_sending = True
-            await self._frames.send(self._sessions.receipt())
+            await self._frames.send(self._sessions.receipt(self._node_id))
             self._is_sending = False
             if self._was_updated:
                 self.update()

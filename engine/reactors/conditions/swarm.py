@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from engine.aggregates.node import NodeState, NodeStatus
-from engine.aggregates.task import Phase
 from engine.aggregates.values.condition import Condition, Severity
+from engine.planning.node_conditions import LEADER_KINDS, STUCK_REMEDY, is_stuck
 from engine.projections.cluster import ClusterViews
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.service import SwarmService
 from engine.reactors.conditions.checks import is_near_expiry, listed
 
-STUCK_AFTER_NS = 5 * 60 * 10**9
+_OF_OTHER_NODES_MAX = 10
 _GUIDE = "See docs/swarm-in-trouble.md."
 
 
@@ -29,11 +30,13 @@ def swarm_conditions(context: ReactorContext, swarm: SwarmService) -> Iterator[C
         cause = "this node's swarm certificate has not been renewed, and is near its end"
         remedy = "Check that the node reaches a manager, and that the swarm's external CA answers if it has one."
         yield Condition(kind="certificate", subject="swarm", severity=Severity.WARNING, cause=cause, remedy=remedy)
+    yield from (condition for condition in swarm.node_conditions if condition.kind in LEADER_KINDS)
     if status.manages and not status.error:
         manager = swarm.manager
         managers = [node for node in manager.views.nodes if node.peer]
         yield from _managers(managers, [node for node in managers if not manager.is_reachable(node)])
         yield from _nodes(manager.views)
+        yield from islice(_of_other_nodes(manager.views, status.node_id), _OF_OTHER_NODES_MAX)
         yield from _tasks(manager.views, now)
 
 
@@ -44,7 +47,8 @@ def _managers(managers: Sequence[NodeState], unreachable: Sequence[NodeState]) -
         names = listed([node.name for node in unreachable])
         cause = f"{len(unreachable)} of {len(managers)} managers are unreachable ({names}); {margin}"
         remedy = f"Bring them back, or demote and remove them. {_GUIDE}"
-        yield Condition(kind="managers", severity=Severity.WARNING, cause=cause, remedy=remedy)
+        subject = f"tolerates {spare} more"  # A change of the margin is recorded, and shows in the metrics.
+        yield Condition(kind="managers", subject=subject, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
 def _nodes(views: ClusterViews) -> Iterator[Condition]:
@@ -54,13 +58,24 @@ def _nodes(views: ClusterViews) -> Iterator[Condition]:
         yield Condition(kind="nodes", severity=Severity.WARNING, cause=f"nodes are down: {listed(down)}", remedy=remedy)
 
 
+def _of_other_nodes(views: ClusterViews, own_id: str) -> Iterator[Condition]:
+    """They are warnings here, because this manager itself works."""
+    for node in views.nodes:
+        for condition in node.conditions if node.id != own_id else ():
+            yield Condition(
+                kind="node",
+                subject=f"{node.name} {condition.key}",
+                severity=Severity.WARNING,
+                cause=f"node {node.name}: {condition.cause}",
+                remedy=condition.remedy,
+            )
+
+
 def _tasks(views: ClusterViews, now: int) -> Iterator[Condition]:
     stuck = set()
     for task in views.tasks:
-        is_waiting = task.desired is Phase.RUNNING and task.seen.phase.rank < Phase.RUNNING.rank
-        if is_waiting and now - task.updated_at > STUCK_AFTER_NS and (service := views.services.get(task.service_id)):
+        if is_stuck(task, now) and (service := views.services.get(task.service_id)):
             stuck.add(f"{service.name} ({task.seen.phase.value})")
     if stuck:
         cause = f"tasks have not started for five minutes: {listed(stuck)}"
-        remedy = "`docker service ps --no-trunc SERVICE` and `replay why SERVICE` say what they wait for."
-        yield Condition(kind="tasks", severity=Severity.WARNING, cause=cause, remedy=remedy)
+        yield Condition(kind="tasks", severity=Severity.WARNING, cause=cause, remedy=STUCK_REMEDY)

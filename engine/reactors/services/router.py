@@ -60,6 +60,8 @@ class Router:
         self._assigned: Assigned | None = None
         self.in_force = Assigned({})
         """The assignments that were last applied, possibly those from before a restart."""
+        self.path = DataPath()
+        """The data path that was last applied."""
         self._applied: DataPath | None = None
         self._creation_errors: dict[str, str] = {}
         self._kernel_errors: Mapping[str, str] = {}
@@ -166,6 +168,7 @@ class Router:
         for problem in set(problems.values()) - set(self._kernel_errors.values()):
             logger.warning("%s", problem)
         self._applied, self._kernel_errors = path, problems
+        self.path = path
         if path == DataPath() and not problems:
             files.discard(ROUTES)
 

@@ -43,6 +43,7 @@ from engine.reactors.cluster.task_support import TaskSupport
 from engine.reactors.services.executor import Executor, local_tasks, remove_task
 from engine.reactors.services.guests import Guests
 from engine.reactors.services.node_volumes import NodeVolumes
+from engine.reactors.services.path_prober import PathProber
 from engine.reactors.services.plugin_tasks import PluginTasks
 from engine.reactors.services.router import Router
 from engine.reactors.services.task_logs import TaskLogs
@@ -96,6 +97,8 @@ class TaskAgent:
             self._works = KeyedTasks(nursery)
             self._executor = Executor(context, self._support, self.router, self._volumes, self._works, self._note)
             run_forever(nursery, "router", self.router.run)
+            prober = PathProber(context.ports.swarm().overlays, lambda: self.router.path, self._condition)
+            run_forever(nursery, "data path", prober.run)
             run_forever(nursery, "cluster volumes", self._volumes.run)
             run_forever(nursery, "assignments", self._keep_connected)
             run_forever(nursery, "plugins of the host", self._find_plugins)

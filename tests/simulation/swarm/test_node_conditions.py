@@ -1,0 +1,137 @@
+"""What is wrong with a node that is ready reaches the managers (docs/health.md, "In a swarm")."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from unittest.mock import patch
+
+import trio
+
+from engine.aggregates.values.condition import Condition
+from engine.aggregates.values.data_path import PATH_FAULTS_MAX, DataPath, DataPeer, Mesh
+from engine.planning.node_conditions import reportable
+from engine.raft.messages import PeerID
+from engine.raft.node import Follower, Node
+from engine.reactors.cluster.condition import NodeCondition
+from engine.reactors.services.path_prober import PathProber
+from replay.cli import main as replay
+from tests.simulation.drivers.swarm import SimulatedOverlays
+from tests.simulation.swarm.hosts import Host
+from tests.simulation.swarm.swarm import Swarm, must
+from tests.simulation.swarm.test_recovery import GLOBAL, ON_WORKER, conditions, deploy
+from tests.simulation.swarm.test_stories import create, given
+
+
+async def share_network(manager: Host, **options: str) -> None:
+    await must(manager, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Options": options})
+    await deploy(manager, "everywhere", GLOBAL, Networks=[{"Target": "net"}])
+
+
+async def message(manager: Host, host: Host) -> str:
+    node = await must(manager, "GET", f"/nodes/{host.status.node_id}")
+    return str(node["Status"].get("Message", ""))
+
+
+def why(manager: Host, name: str) -> str:
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        replay(["--log", str(manager.disk), "why", name])
+    return " ".join(output.getvalue().split())
+
+
+@given(1, 2)
+async def test_broken_paths_of_an_encrypted_network_are_reported_in_time_and_clear(swarm: Swarm) -> None:
+    manager, second, third = swarm.hosts
+    await share_network(manager, encrypted="")
+    await trio.sleep(10)
+    largest_packet = second.machine.swarm.overlays.largest_packet
+    largest_packet |= {manager.address: -1, third.address: 1000}
+    await trio.sleep(30)
+    raised = await conditions(second)
+    assert "between host2 and host1 does not get through on UDP port 4790" in raised["data_path"]
+    assert "1500 bytes do not get from host2 to host3" in raised["mtu"]
+    assert raised["mtu"] in await message(manager, second)
+    assert (await conditions(manager))["node"].startswith("node host2: ")
+    largest_packet.clear()
+    await trio.sleep(15)
+    assert await conditions(second) == await conditions(manager) == {}
+
+
+@given(1, 1)
+async def test_a_peer_that_is_frozen_or_down_is_no_broken_path(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await share_network(manager)
+    await trio.sleep(10)
+    largest_packet = manager.machine.swarm.overlays.largest_packet
+    for frozen_s in (8, 14, 40):
+        largest_packet[worker.address] = -1
+        worker.freeze()
+        await trio.sleep(frozen_s)
+        worker.thaw()
+        await trio.sleep(3)
+        largest_packet.clear()
+        await trio.sleep(20)
+    assert "overlay traffic" not in why(manager, "host1")
+
+
+@given(3)
+async def test_a_manager_that_advances_but_stays_behind_is_reported(swarm: Swarm) -> None:
+    leader, _, slow = swarm.hosts
+    slow_peer, follower = slow.manager.log.id, Node.follower
+
+    def behind(node: Node, peer: PeerID) -> Follower:
+        actual = follower(node, peer)
+        return Follower(actual.match - 20, False, True) if peer == slow_peer else actual
+
+    with patch.object(Node, "follower", behind):
+        for number in range(20):
+            await create(leader, f"config{number}")
+            await trio.sleep(1)
+        assert "host3 is more than 10 seconds behind" in (await conditions(slow))["lag"]
+        assert set(await conditions(leader)) == {"node"}
+        assert "ready but behind" in why(leader, "swarm")
+        assert "1 more of 3 managers may be lost" in why(leader, "swarm")
+    await trio.sleep(3)
+    assert await conditions(slow) == {}
+
+
+@given(1, 1)
+async def test_a_certificate_near_its_end_and_stuck_tasks_show_on_their_node(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    near_its_end = property(lambda _: (0, worker.clock.now_ns() + 10**9))
+    with patch("engine.reactors.cluster.service.SwarmService.certificate_validity", near_its_end):
+        await worker.engine.conditions._record()  # Simulated engines do not probe their hosts.
+        await trio.sleep(7)
+        assert "certificate has not been renewed" in await message(manager, worker)
+        assert "certificate has not been renewed" in why(manager, "host2")
+    await worker.engine.conditions._record()
+    with patch("engine.reactors.services.executor.Executor.assign"):
+        await deploy(manager, "waits", GLOBAL, Placement=ON_WORKER)
+        await trio.sleep(320)
+    assert (await message(manager, worker)).startswith("tasks on host2 have not started")
+    assert set(await conditions(worker)) == {"tasks"}
+
+
+async def test_a_node_among_a_thousand_probes_few_at_a_time_and_is_not_held_up_by_dead_ones(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    peers = tuple(DataPeer(number, f"10.9.{number >> 8}.{number & 255}") for number in range(2, 1001))
+    mesh = Mesh(vni=4096, mtu=1450, bridge="", subnet="", ports=())
+    path = DataPath(own=DataPeer(1, "10.9.0.1"), peers=peers, port=4789, mesh=mesh)
+    overlays, condition = SimulatedOverlays(), NodeCondition(lambda: None)
+    dead = peers[: 2 * PATH_FAULTS_MAX]
+    overlays.largest_packet = {peer.address: -1 for peer in (*dead, peers[-1])}
+    condition.down_peers = tuple(peer.number for peer in dead)
+    with patch.object(overlays, "probe", wraps=overlays.probe) as probe, trio.move_on_after(12 * 60):
+        await PathProber(overlays, lambda: path, condition).run()
+    assert {call.args[1] for call in probe.call_args_list} == set(peers)
+    assert probe.call_count < 1200
+    assert 1000 in {fault.peer for fault in condition.path_faults}
+
+
+def test_a_worker_cannot_report_long_texts_or_what_the_leader_decides() -> None:
+    forged = Condition(kind="data_path", cause="", remedy="")
+    long = [Condition(kind="disk", subject=str(number), cause="\x1b\n" * 999, remedy="") for number in range(9)]
+    accepted = reportable([forged, *long])
+    assert [condition.kind for condition in accepted] == ["disk"] * 4
+    assert all(condition.cause.isprintable() and len(condition.cause) <= 1000 for condition in accepted)
