@@ -196,6 +196,16 @@ async def many_workers(managers: Hosts) -> None:
         while len(assigned) < 1000:
             await trio.sleep(0.02)
         show(f"1000 tasks have reached their nodes (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - began)
+        manager.cli("network", "create", "-d", "overlay", "--subnet", "10.60.0.0/16", "shared")
+        for number, replicas in enumerate((100, 1000, 1)):
+            spec = msgspec.to_builtins(spec_of(f"networked{number}", replicas=replicas))
+            spec["TaskTemplate"]["Networks"] = [{"Target": "shared"}]
+            began, used, wanted = time.monotonic(), cpu_s(manager), len(assigned) + replicas
+            manager.post("/services/create", spec)
+            while len(assigned) < wanted:
+                await trio.sleep(0.02)
+            show(f"{replicas} more on one network (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - began)
+        await at_rest("with tasks on a network")
         nursery.cancel_scope.cancel()
 
 

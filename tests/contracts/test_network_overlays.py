@@ -23,7 +23,7 @@ from engine.drivers.linux.network.overlay_rules import IPV6, mesh_mac, mesh_rule
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.wireguard import wireguard_family
 from engine.drivers.ports.network import NetworkSpec
-from engine.drivers.ports.swarm import Overlays
+from engine.drivers.ports.swarm import Overlays, VipUpdate
 from tests.support.netns import (
     HOST_ADDRESS,
     HOST_ADDRESS6,
@@ -133,6 +133,33 @@ async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encryp
             assert not select.select([server], [], [], 0.2)[0]
         assert await near.overlays.apply(DataPath()) == {}
         assert not [name for name in link_names() if name.startswith(("vx-", "wg-"))]
+
+
+@pytest.mark.parametrize("table_is_lost", [False, True])
+async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_others(table_is_lost: bool) -> None:
+    async with two_hosts() as (world, near, far):
+        await near.overlays.apply(near.path_to(far, False))
+        await far.overlays.apply(far.path_to(near, False))
+        await world.serve_tcp(far.fd, 80)
+        kept, moved, removed, added = (f"10.0.1.{number}" for number in range(100, 104))
+        old = {kept: ("10.0.1.2",), moved: ("10.0.1.9",), removed: ("10.0.1.2",), "fd00::1": ()}
+        new = {kept: ("10.0.1.2",), moved: ("10.0.1.2",), added: (), "fd00::1": ("fd00::2",)}
+        await near.overlays.balance(near.fd, old)
+        with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
+            server.bind(("", 53))
+            client.sendto(b"lost", (moved, 53))
+            if table_is_lost:
+                await near.overlays.balance(near.fd, {})
+            assert await near.overlays.rebalance([VipUpdate(near.fd, old, new)]) == [None]
+            client.sendto(b"moved", (moved, 53))
+            server.settimeout(30)
+            assert server.recv(16) == b"moved"
+        assert await world.ask_tcp(near.fd, kept, 80, within_s=30) == "80 10.0.1.1"
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(near.fd, added, 80, within_s=30)
+        ruleset = await world.inside(near.fd, lambda: subprocess.getoutput("nft list ruleset"))
+        assert kept in ruleset
+        assert removed not in ruleset
 
 
 @pytest.mark.parametrize("encrypted", [False, True])

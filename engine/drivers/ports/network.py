@@ -139,8 +139,12 @@ class Networks(Protocol):
         """Return the destinations of the host's routes, except those of the engine's bridges."""
         ...
 
-    async def interfaces(self) -> tuple[HostInterface, ...]:
-        """Those of the host that are up, with their addresses."""
+    async def interfaces(self, *, addressed_only: bool = False) -> tuple[HostInterface, ...]:
+        """Return the host's interfaces that are up, with their addresses.
+
+        Args:
+            addressed_only: Leave out those without an address, so that the cost does not grow with the containers.
+        """
         ...
 
 

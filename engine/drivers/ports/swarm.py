@@ -8,6 +8,15 @@ from typing import NamedTuple, Protocol
 from engine.aggregates.values.data_path import DataPath, DataPeer, VirtualIPs
 from engine.aggregates.values.endpoints import Endpoint
 from engine.drivers.ports.csi import ClusterStorage
+from engine.errors import PortError
+
+
+class VipUpdate(NamedTuple):
+    """A change of the virtual addresses in one sandbox. `old` is empty if its rules are unknown."""
+
+    netns_fd: int
+    old: VirtualIPs
+    new: VirtualIPs
 
 
 class Overlays(Protocol):
@@ -46,9 +55,16 @@ class Overlays(Protocol):
         Return none if this node's mesh has no IPv6. endpoint: on the gateway bridge. Idempotent; raises PortError."""
         ...
 
-    async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
-        """Replace the virtual addresses in a sandbox. One without backends refuses connections. withdraws: some
-        backends are gone, so their UDP flows must move to others. Raises PortError."""
+    async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
+        """Give a new sandbox its virtual addresses. One without backends refuses connections. Raises PortError."""
+        ...
+
+    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[PortError | None]:
+        """Change the virtual addresses of running sandboxes. UDP flows to backends that are gone move to others.
+
+        Returns:
+            For each update its error, or None.
+        """
         ...
 
 

@@ -463,7 +463,7 @@ class SwarmService:
         """Return when the host has other addresses, with which the node's role then starts again."""
         agent = part.agent
         while True:
-            own, interfaces = self._membership, await self._networks.interfaces()
+            own, interfaces = self._membership, await self._networks.interfaces(addressed_only=True)
             if own.joined:  # A new cluster is recorded after its manager has started.
                 addresses = await current_addresses(own, interfaces, agent.identity.dial)
                 if addresses != own.addresses:

@@ -6,6 +6,7 @@ addresses are released. Starts, exits, `network connect` and recovery use this m
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -17,12 +18,17 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.ports.network import Join
+from engine.drivers.ports.swarm import VipUpdate
+from engine.errors import PortError
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.dns_names import Names
 from engine.reactors.containers.etc_files import EtcFiles
 from engine.reactors.containers.legacy_links import LegacyLinks
 from engine.reactors.containers.network_joins import joins, joins_of
 from engine.reactors.networks.plugged import PluggedNetworks
+
+REBALANCE_BATCH = 32
+"""Containers whose rules are changed in one call. Each needs two descriptors, and starts wait for the call."""
 
 
 class ContainerNetwork:
@@ -85,20 +91,40 @@ class ContainerNetwork:
             await self._swarm().overlays.balance(netns_fd, vips)
         return vips
 
-    async def rebalance(self, state: ContainerState) -> None:
-        """Bring the virtual addresses of a running container up to date. Raises PortError."""
-        key, vips = state.container_id, self._vips_of(state.endpoints)
-        if vips == self._balanced.get(key, {}):
-            return
-        netns_fd = await self.sandboxes.enter(key, state.pid)
-        before = self._balanced.setdefault(key, {})
-        try:
-            withdraws = any(set(backends) - set(vips.get(vip, ())) for vip, backends in before.items())
-            await self._swarm().overlays.balance(netns_fd, vips, withdraws=withdraws)
-        finally:
-            os.close(netns_fd)
-        if self._balanced.get(key) is before:  # Otherwise this run of the container has ended meanwhile.
-            self._balanced[key] = vips
+    async def rebalance(self) -> dict[str, str]:
+        """Bring the virtual addresses of all running containers up to date.
+
+        Returns:
+            Error messages by the name of the container whose rules could not be changed.
+        """
+        running = (state for state in self._context.views.containers if state.pid)
+        outdated = [
+            state for state in running if self._vips_of(state.endpoints) != self._balanced.get(state.container_id, {})
+        ]
+        errors: dict[str, str] = {}
+        for start in range(0, len(outdated), REBALANCE_BATCH):
+            errors |= await self._rebalance(outdated[start : start + REBALANCE_BATCH])
+        return errors
+
+    async def _rebalance(self, containers: Sequence[ContainerState]) -> dict[str, str]:
+        updates: list[tuple[ContainerState, VipUpdate]] = []
+        with contextlib.ExitStack() as descriptors:
+            for state in containers:
+                with contextlib.suppress(PortError):  # The container has ended.
+                    netns_fd = await self.sandboxes.enter(state.container_id, state.pid)
+                    descriptors.callback(os.close, netns_fd)
+                    old = self._balanced.setdefault(state.container_id, {})
+                    updates.append((state, VipUpdate(netns_fd, old, self._vips_of(state.endpoints))))
+            results = await self._swarm().overlays.rebalance([update for _, update in updates])
+        errors = {}
+        for (state, update), error in zip(updates, results, strict=True):
+            if self._balanced.get(state.container_id) is not update.old:
+                continue  # This run of the container has ended meanwhile.
+            if error is None:
+                self._balanced[state.container_id] = update.new
+            else:
+                errors[state.name] = error.message
+        return errors
 
     def _vips_of(self, endpoints: Sequence[Endpoint]) -> dict[str, tuple[str, ...]]:
         return {vip: backends for each in endpoints for vip, backends in self.vips.get(each.network_id, {}).items()}

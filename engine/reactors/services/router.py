@@ -22,7 +22,7 @@ from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
 from engine.aggregates.values.service import TaskID
 from engine.drivers.ports.network import NameRecord
 from engine.errors import PortError
-from engine.planning.services.items import Assigned, NetworkItem, PortsItem, RouteItem, TaskItem
+from engine.planning.services.items import Assigned, BackendsItem, NetworkItem, PortsItem, RouteItem, TaskItem
 from engine.planning.services.node_network import OverlayPlan, plan_data_path, plan_overlays
 from engine.reactors.base import ReactorContext
 from engine.reactors.containers.network import ContainerNetwork
@@ -35,6 +35,8 @@ NAMESAKE_S = 15.0
 """How long a network waits for the containers of a removed one with its name. The default grace period is 10 s."""
 CHECK_S = 10.0
 """How often the kernel is compared with the assignments, and what has failed is tried again."""
+GATHER_S_MAX = 1.0
+"""After it has updated the containers, the router pauses for as long as that took, so that changes are combined."""
 _SAVED: msgspec.msgpack.Decoder[dict[str, TaskItem | RouteItem]] = msgspec.msgpack.Decoder(
     dict[str, TaskItem | RouteItem]
 )
@@ -65,6 +67,7 @@ class Router:
         self._applied: DataPath | None = None
         self._creation_errors: dict[str, str] = {}
         self._kernel_errors: Mapping[str, str] = {}
+        self._balance_errors: Mapping[str, str] = {}
         self._wanted = Notifier()
         self._settled = Notifier()
         self._generation = self._applied_generation = 0
@@ -118,8 +121,10 @@ class Router:
                 self._settled.notify()
             elif remembered is not None:
                 await self._route(remembered)
+            began = trio.current_time()
             await self._balance()
-            self._confirm(self.in_force.draining())
+            self._confirm(self._withdrawn_tasks())
+            await trio.sleep(min(trio.current_time() - began, GATHER_S_MAX))
             with trio.move_on_at(
                 check_at if self._creation_errors or self._applied != DataPath() else math.inf
             ) as quiet:
@@ -173,13 +178,21 @@ class Router:
             files.discard(ROUTES)
 
     async def _balance(self) -> None:
-        for container_id in self._context.views.containers.keys():  # noqa: SIM118 - not a dict
-            container = self._context.views.containers.get(container_id)
-            if container is not None and container.pid:
-                try:
-                    await self._network.rebalance(container)
-                except PortError as error:
-                    logger.debug("virtual addresses of %s, which may have ended: %s", container.name, error.message)
+        errors = await self._network.rebalance()
+        for name in errors.keys() - self._balance_errors.keys():
+            logger.warning("cannot update the virtual addresses of container %s: %s", name, errors[name])
+        self._balance_errors = errors
+
+    def _withdrawn_tasks(self) -> set[TaskID]:
+        """Return the draining tasks, without those to which a rule that could not be replaced may still lead."""
+        withdrawn = self.in_force.draining()
+        for service in self.in_force.all(PortsItem).values():
+            if any(port.place in self._kernel_errors for port in service.ports):
+                withdrawn.difference_update(service.draining)
+        if self._balance_errors:
+            for backends in self.in_force.all(BackendsItem).values():
+                withdrawn.difference_update(backends.draining)
+        return withdrawn
 
 
 def zone_records(overlay: OverlayPlan) -> tuple[NameRecord, ...]:

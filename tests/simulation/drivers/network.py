@@ -66,7 +66,7 @@ class SimulatedNetworks:
         await trio.lowlevel.checkpoint()
         return ("10.0.2.0/24",)
 
-    async def interfaces(self) -> tuple[HostInterface, ...]:
+    async def interfaces(self, *, addressed_only: bool = False) -> tuple[HostInterface, ...]:
         await trio.lowlevel.checkpoint()
         bridges = [
             HostInterface(name=f"br-{name}", kind="bridge", engine_made=True, addresses=spec.gateways)

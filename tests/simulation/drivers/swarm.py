@@ -9,7 +9,8 @@ import trio
 
 from engine.aggregates.values.data_path import DataPath, DataPeer, VirtualIPs
 from engine.aggregates.values.endpoints import Endpoint
-from engine.drivers.ports.swarm import SwarmDrivers
+from engine.drivers.ports.swarm import SwarmDrivers, VipUpdate
+from engine.errors import PortError
 from tests.simulation.drivers.csi import SimulatedStorage
 
 
@@ -41,8 +42,12 @@ class SimulatedOverlays:
         await trio.lowlevel.checkpoint()
         return frozenset(ports)
 
-    async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
+    async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
         await trio.lowlevel.checkpoint()
+
+    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[PortError | None]:
+        await trio.lowlevel.checkpoint()
+        return [None] * len(updates)
 
 
 class SimulatedMemoryFiles:

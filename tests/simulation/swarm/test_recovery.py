@@ -495,3 +495,19 @@ async def test_health_names_lost_managers_stuck_tasks_and_a_lost_majority(swarm:
     await must(leader, "DELETE", "/services/nowhere")
     await trio.sleep(10)
     assert await conditions(leader) == {}
+
+
+@given(1, 2)
+async def test_a_task_is_not_stopped_while_a_node_fails_to_remove_its_rule(swarm: Swarm) -> None:
+    manager, worker, failing = swarm.hosts
+    container = {"Image": IMAGE, "Args": FOREVER.words}
+    template = {"ContainerSpec": container, "Placement": {"Constraints": ["node.hostname==host2"]}}
+    spec = {"Name": "web", "TaskTemplate": template, "EndpointSpec": {"Ports": [{"TargetPort": 80}]}}
+    await must(manager, "POST", "/services/create", spec)
+    await trio.sleep(2)
+    with patch.object(failing.machine.swarm.overlays, "apply", return_value={"30000/tcp": "out of memory"}):
+        await must(manager, "POST", "/services/web/update?version=1", spec | {"Mode": {"Replicated": {"Replicas": 0}}})
+        await trio.sleep(5)
+        assert len(worker.machine.processes) == 1
+    await trio.sleep(15)
+    assert not worker.machine.processes

@@ -7,6 +7,7 @@ know: the rules (ruleset.py). Not for the start of a container, because nft_elem
 from __future__ import annotations
 
 import ctypes
+import functools
 import json
 from typing import Any
 
@@ -74,6 +75,7 @@ class Nftables:
         self._library.nft_ctx_get_error_buffer(self._context)
 
 
+@functools.cache
 def _load() -> ctypes.CDLL:
     for name in _LIBRARIES:
         try:

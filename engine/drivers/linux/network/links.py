@@ -272,6 +272,16 @@ def find(route: socket.socket, name: str) -> Link | None:
         return None
     message = ifinfmsg()
     message["attrs"] = [("IFLA_IFNAME", name)]
+    return _get_link(route, message)
+
+
+def find_by_index(route: socket.socket, index: int) -> Link | None:
+    message = ifinfmsg()
+    message["index"] = index
+    return _get_link(route, message)
+
+
+def _get_link(route: socket.socket, message: nlmsg) -> Link | None:
     try:
         (found,) = netlink.query(route, message, rtnl.RTM_GETLINK)
     except netlink.Refused as refused:

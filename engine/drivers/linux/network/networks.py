@@ -218,12 +218,17 @@ class LinuxNetworks:
                 return tuple(sorted(links.route_destinations(route)))
         return await self._kernel.links.call(self._host_subnets)
 
-    async def interfaces(self) -> tuple[HostInterface, ...]:
+    async def interfaces(self, *, addressed_only: bool = False) -> tuple[HostInterface, ...]:
         """Return the host's interfaces that are up, with their addresses, without IPv6 link-local ones."""
-        return await self._kernel.links.call(self._interfaces)
+        return await self._kernel.links.call(lambda: self._interfaces(addressed_only))
 
-    def _interfaces(self) -> tuple[HostInterface, ...]:
-        addresses = links.all_addresses(self._kernel.route)
+    def _interfaces(self, addressed_only: bool) -> tuple[HostInterface, ...]:
+        route = self._kernel.route
+        addresses = links.all_addresses(route)
+        if addressed_only:
+            host_links = [link for index in sorted(addresses) if (link := links.find_by_index(route, index))]
+        else:
+            host_links = list(links.all_links(route))
         return tuple(
             HostInterface(
                 name=link.name,
@@ -231,7 +236,7 @@ class LinuxNetworks:
                 engine_made=marks.mark_of(link) is not None,
                 addresses=tuple(address for address, _ in addresses.get(link.index, ())),
             )
-            for link in links.all_links(self._kernel.route)
+            for link in host_links
             if link.up
         )
 

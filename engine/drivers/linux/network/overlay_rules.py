@@ -12,14 +12,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, Tunnel, VirtualIPs
+from engine.aggregates.values.data_path import DataPath, DataPeer, MeshPort, Tunnel
 from engine.aggregates.values.endpoints import Endpoint
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE
 from engine.aggregates.values.subnet import overlap
 from engine.drivers.linux.network.ruleset import MESH_LINK, PAST_THE_BRIDGE
 from engine.drivers.linux.network.wireguard import WIRE_LINK, wire_address
 
-GUARD_TABLE, MESH_TABLE, VIP_TABLE = "ishmael_overlay", "ishmael_mesh", "ishmael_vips"
+GUARD_TABLE = "ishmael_overlay"
+MESH_TABLE = "ishmael_mesh"
 RETURN_TABLE = 4789
 """The routing table of replies to the mesh's clients."""
 _UNIQUE_LOCAL = "fd5c:9e37:41b8"
@@ -77,17 +78,9 @@ def _listed(elements: Iterable[object]) -> str:
     return "{ " + ", ".join(map(str, elements)) + " }"
 
 
-def _in_turn(targets: Sequence[str]) -> str:
+def round_robin(targets: Sequence[str]) -> str:
+    """Return an expression that yields the next target for each new connection."""
     return f"numgen inc mod {len(targets)} map {_listed(f'{index} : {each}' for index, each in enumerate(targets))}"
-
-
-def vip_rules(vips: VirtualIPs) -> str:
-    """For a container's own namespace."""
-    rules = ""
-    for vip, backends in vips.items():
-        family = family_of(vip).name
-        rules += f"{family} daddr {vip} " + (f"dnat {family} to {_in_turn(backends)}\n" if backends else "reject\n")
-    return _table("inet", VIP_TABLE, rules and f"chain output {{ type nat hook output priority -100;\n{rules}}}")
 
 
 def _sender_rules(path: DataPath) -> str:
@@ -173,7 +166,7 @@ def _port_rules(ports: Iterable[MeshPort], family: Family) -> str:
         ):
             groups.setdefault((port.protocol, targets), []).append(port.port)
     return "".join(
-        f"{protocol} dport {_listed(numbers)} dnat {family.name} to {_in_turn(targets)}\n"
+        f"{protocol} dport {_listed(numbers)} dnat {family.name} to {round_robin(targets)}\n"
         for (protocol, targets), numbers in groups.items()
     )
 

@@ -21,7 +21,7 @@ from engine.aggregates.values.data_path import DataPath, DataPeer, Mesh, MeshPor
 from engine.aggregates.values.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network_drivers import OVERLAY_BRIDGE, VXLAN_BYTES
-from engine.drivers.linux.network import conntrack, hostports, links, marks, mesh_ipv6, namespaces, netlink
+from engine.drivers.linux.network import conntrack, hostports, links, marks, mesh_ipv6, namespaces, netlink, virtual_ips
 from engine.drivers.linux.network import overlay_rules as rules
 from engine.drivers.linux.network.hostports import Reservation
 from engine.drivers.linux.network.joining import veth_name
@@ -33,6 +33,7 @@ from engine.drivers.linux.network.state import Kernel
 from engine.drivers.linux.network.userland_proxy import Relays
 from engine.drivers.linux.network.vxlan import VxlanLink, VxlanSettings, route_request, rule_request, transact_unless
 from engine.drivers.linux.network.wireguard import WIRE_LINK, WireGuardLink, wire_address, wireguard_family
+from engine.drivers.ports.swarm import VipUpdate
 from engine.errors import PortError
 
 _IPV6_MTU_MIN = 1280
@@ -129,16 +130,11 @@ class LinuxOverlays:
                     self._relayed[port.place] = held, (scope := trio.CancelScope())
                     self._kernel.nursery.start_soon(self._relays.run, scope, held.socket, (_LOOPBACK, port.port))
 
-    async def balance(self, netns_fd: int, vips: VirtualIPs, *, withdraws: bool = False) -> None:
-        def write() -> None:
-            with contextlib.closing(Nftables()) as nft:
-                nft.apply(rules.vip_rules(vips))
-            if withdraws:
-                conntrack.forget_misdirected(
-                    range(1 << 16), lambda asked, _, target: asked in vips and target not in vips[asked]
-                )
+    async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
+        await self._kernel.links.call(partial(virtual_ips.install, vips), netns_fd=netns_fd)
 
-        await self._kernel.links.call(write, netns_fd=netns_fd)
+    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[PortError | None]:
+        return await self._kernel.links.call(partial(virtual_ips.update, updates))
 
     def _apply(self, path: DataPath) -> dict[str, str]:
         problems: dict[str, str] = {}

@@ -228,7 +228,7 @@ class LinuxSandboxes:
             if join.openings:
                 await self.open_between(join)
             if is_bridged(join) and not self._kernel.options.filters_ipv6:
-                await self._kernel.links.call(partial(_deafen, join))
+                await self._kernel.links.call(partial(_disable_host_ipv6, join))
             self._kernel.network_names[join.network.network_id] = join.network.name
             self._let_go(container_id, join)
             netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
@@ -348,8 +348,7 @@ class LinuxSandboxes:
             netlink.transact(route, bridge_port(join))
         except OSError as error:
             raise _attachment_failed(join, error) from error
-        if not self._kernel.options.filters_ipv6:
-            _deafen(join)
+        _disable_host_ipv6(join)
         if join.has_ipv6 or not pristine:
             _switch_ipv6(netns_fd, join)
         netlink.transact(inside, configuration(join, index))
@@ -506,9 +505,13 @@ def _route_inside(netns_fd: int) -> socket.socket:
         os.close(home)
 
 
-def _deafen(join: Join) -> None:
-    """Turn IPv6 off on the host's end of a veth. Without the rule for `ruleset.PAST_THE_BRIDGE`, the host would take
-    router advertisements there. The setting is absent without IPv6, and /proc/sys may be read-only."""
+def _disable_host_ipv6(join: Join) -> None:
+    """Turn IPv6 off on the host's end of a veth.
+
+    Without the rule for `ruleset.PAST_THE_BRIDGE`, the host would accept router advertisements there. And an address
+    and a route for each container would slow down every listing of the host's addresses and routes.
+    """
+    # The setting is absent without IPv6, and /proc/sys may be read-only.
     with contextlib.suppress(OSError):
         namespaces.write_sysctls({f"net.ipv6.conf.{veth_name(join.endpoint.endpoint_id)}.disable_ipv6": "1"})
 
