@@ -24,6 +24,8 @@ only log with its own removal (`_needed_without_vote`). The others would otherwi
 Raft assumes that a disk never goes back in time, but the disk of a restored virtual machine does. A follower notices
 that when a heartbeat names an entry that it has acknowledged and no longer has. The leader then searches its log anew,
 and the follower takes no part in elections until it has all committed entries again (`recovering`).
+If the disks of a majority go back, it may elect a leader that lacks committed entries. A member that still has them
+does not follow that leader (`diverged_at`).
 """
 
 from __future__ import annotations
@@ -94,6 +96,8 @@ class Raft:
         self.recovering = False
         """Whether this member has lost entries that it had acknowledged, and has not caught up since. The node sets it
         again after a restart."""
+        self.diverged_at = 0
+        """A committed entry in whose place a leader has another one; 0 if there is none. The node must then stop."""
         self._restored: Snapshot | None = None
         self._messages: list[AnyMessage] = []
         self._messages_after: list[AnyMessage] = []
@@ -444,6 +448,9 @@ class Raft:
 
     def _hear_leader(self, message: Append | Heartbeat | InstallSnapshot) -> None:
         assert not self.leads, "two leaders in one term"
+        self.diverged_at = self.diverged_at or self._first_contradiction(message)
+        if self.diverged_at:
+            return
         if self.role is not Role.FOLLOWER:
             self._become_follower(message.term, message.sender)
         self._election_elapsed = 0
@@ -457,6 +464,18 @@ class Raft:
             case InstallSnapshot():
                 index = self.log.last if self._restore(message.snapshot) else self.log.committed
                 self._send_after(AppendReply(sender=self.id, to=message.sender, term=self.term, index=index))
+
+    def _first_contradiction(self, message: Append | Heartbeat | InstallSnapshot) -> int:
+        """Return the first committed index for which a leader's message names another term; 0 if there is none."""
+        match message:
+            case Append():
+                terms = {message.previous_index: message.previous_term}
+                terms |= {entry.index: entry.term for entry in message.entries}
+            case Heartbeat():
+                terms = {message.commit: message.commit_term} if message.commit_term else {}
+            case InstallSnapshot():
+                terms = {message.snapshot.index: message.snapshot.term}
+        return next((index for index, term in terms.items() if self.log.contradicts(index, term)), 0)
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         log, index = self.log, message.commit
@@ -530,6 +549,10 @@ class Raft:
             hint = self.log.equal_at_most(reply.hint, reply.hint_term)[0] if reply.hint_term else reply.hint
             if progress.refused(reply.index, hint):
                 self.members.send_append(reply.sender)
+            return
+        if reply.index > self.log.last:
+            # It has committed entries that this leader lacks. A probe at the end of this log shows it the difference.
+            progress.start_over(self.log.last + 1)
             return
         probed = progress.sending is Sending.PROBE and self.log.base <= reply.index == progress.match
         if not progress.matched(reply.index) and not probed:

@@ -105,6 +105,12 @@ class Log:
     def _begin_of_run(self, index: int) -> int:
         return self._runs[bisect_right(self._runs, index, key=lambda run: run[0]) - 1][0]
 
+    def contradicts(self, index: int, term: int) -> bool:
+        """Whether a log that has `term` at `index` differs from the committed part of this one."""
+        if index < self.base:
+            return term > self.base_term  # Terms only increase along a log.
+        return index <= self.committed and self.term(index) != term
+
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log with this end has everything that this log may have committed."""
         return (last_term, last_index) >= (self.last_term, self.last)

@@ -56,6 +56,12 @@ QUIET_TICKS = 5
 """After this many ticks without new entries, the commit index is written separately, because `replay` reads only up to
 it."""
 
+DIVERGED = (
+    "this manager's log and the leader's differ in entry {}, which was committed: the disks of other managers, or this"
+    " one, were put back to an earlier state. The log is kept. To go on with it, run `docker swarm init"
+    " --force-new-cluster` here; otherwise leave the swarm and join it again"
+)
+
 T = TypeVar("T")
 _LOGGER = logging.getLogger("ishmael.raft")
 
@@ -331,6 +337,8 @@ class Node:
 
     def _step(self, message: AnyMessage) -> None:
         self._raft.step(message)
+        if self._raft.diverged_at:
+            self._damage = LogDamaged("follow the leader", DIVERGED.format(self._raft.diverged_at))
         self._wake.set()
 
     def lost(self, peer: PeerID) -> None:

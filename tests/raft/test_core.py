@@ -17,6 +17,7 @@ from engine.raft.messages import (
     ChangeKind,
     Configuration,
     Entry,
+    Heartbeat,
     InstallSnapshot,
     PeerID,
     Snapshot,
@@ -181,3 +182,29 @@ def test_a_follower_that_has_lost_acknowledged_entries_does_not_vote_until_it_ha
         deliver(first, restored)
         deliver(restored, first)
     assert (restored.recovering, restored.log.committed) == (False, 2)
+
+
+@pytest.mark.parametrize(
+    ("message", "index"),
+    [
+        (Append(sender=TWO, to=ONE, term=2, previous_index=3, previous_term=1, commit=0, entries=(Entry(2, 4),)), 4),
+        (Append(sender=TWO, to=ONE, term=2, previous_index=5, previous_term=2, commit=0), 5),
+        (Append(sender=TWO, to=ONE, term=2, previous_index=1, previous_term=2, commit=0), 1),
+        (Heartbeat(sender=TWO, to=ONE, term=2, commit=4, commit_term=2), 4),
+        (InstallSnapshot(sender=TWO, to=ONE, term=2, snapshot=Snapshot(4, 2, BOTH)), 4),
+    ],
+)
+def test_a_leader_that_contradicts_a_committed_entry_gets_no_answer(message: AnyMessage, index: int) -> None:
+    log = Log(2, 1, [Entry(1, 3), Entry(1, 4), Entry(1, 5)])
+    log.committed = 5
+    follower = member(log=log)
+    follower.step(message)
+    assert (follower.diverged_at, turn(follower), log.last, log.last_term) == (index, [], 5, 1)
+
+
+def test_an_acknowledgement_beyond_the_leaders_log_commits_nothing() -> None:
+    raft = leader()
+    raft.propose(b"on one disk")
+    raft.step(AppendReply(sender=TWO, to=ONE, term=1, index=9))
+    turn(raft)
+    assert raft.log.committed == 1

@@ -1,0 +1,35 @@
+"""Disks that go back in time, and logs that are copied: the swarm never splits silently, and no log is lost."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+
+import pytest
+import trio
+
+from tests.simulation.swarm.swarm import Refused, Swarm, must
+from tests.simulation.swarm.test_recovery import back_up, listed, recoveries
+from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
+
+
+@given(3)
+async def test_a_manager_stops_and_keeps_its_log_if_a_restored_majority_has_lost_entries(swarm: Swarm) -> None:
+    intact, *restored = swarm.hosts
+    await trio.sleep(1)
+    restores = [host.snapshot() for host in restored]
+    await create(intact, "one", "two", "three")
+    for host, restore in zip(restored, restores, strict=True):
+        await host.stay_off()
+        restore()
+    swarm.switch.delay_s = 0.02
+    swarm.isolate(intact)
+    for host in restored:
+        host.heal()
+    await trio.sleep(5)
+    swarm.heal()
+    await trio.sleep(10)
+    assert "differ in entry" in intact.status.error
+    assert (await listed(swarm.leader))["host1"] == "down unreachable"
+    await go_on_alone(intact)
+    assert await configs(intact) == {"one", "two", "three"}
