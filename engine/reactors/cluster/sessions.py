@@ -244,12 +244,15 @@ class Sessions:
 
     async def watch(self) -> None:
         """While this manager is the leader, report nodes that do not respond. After a change of leader, each has three
-        periods, and so has a node that joins."""
+        periods, and so has a node that joins. The same holds after this manager was paused, and could hear nobody."""
         began, period_s = trio.current_time(), self.period_s
         met = {node.id: began for node in self._manager.views.nodes}
+        checked_at = began
         while True:
             await trio.sleep(min(period_s, WATCH_S))
-            if period_s != self.period_s:
+            was_paused = trio.current_time() - checked_at > WATCH_S + period_s
+            checked_at = trio.current_time()
+            if was_paused or period_s != self.period_s:
                 began, period_s = trio.current_time(), self.period_s
             oldest = trio.current_time() - MISSED_MAX * self.period_s
             for node in tuple(self._manager.views.nodes):

@@ -368,6 +368,19 @@ async def test_a_pause_of_the_network_costs_no_task_before_three_heartbeats_are_
     assert await pause(worker, 5, 20) == 5
 
 
+@given(1, 2)
+async def test_a_pause_of_the_only_manager_costs_no_task(swarm: Swarm) -> None:
+    manager = swarm.leader
+    await deploy(manager, "web", {"Replicated": {"Replicas": 3}})
+    for _ in range(3):
+        await trio.sleep(10)
+        manager.freeze()
+        await trio.sleep(30)
+        manager.thaw()
+    await trio.sleep(10)
+    assert [len(host.machine.begun) for host in swarm.hosts] == [1, 1, 1]
+
+
 @given(3, 1)
 async def test_a_worker_that_reaches_only_followers_stays_ready(swarm: Swarm) -> None:
     leader, *followers, worker = swarm.hosts
