@@ -278,6 +278,8 @@ class Manager:
         """Why the swarm is known to go on without this manager, whose state is therefore wrong; "" if it is not."""
         if self.agent.removed:
             return REMOVED.format(self.node_id)
+        if self.agent.ousted and self.log.leader is None:
+            return OLD_HISTORY
         return LEFT_BEHIND.format(self.agent.unreachable) if self.agent.unreachable else ""
 
     @property
@@ -287,10 +289,10 @@ class Manager:
             return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
         if self.exclusion:
             return self.exclusion
-        if self.log.node.recovering and not self.agent.ousted:
+        if self.log.node.recovering:
             return RECOVERING
         if self.log.leader is None:
-            return OLD_HISTORY if self.agent.ousted else NO_LEADER
+            return NO_LEADER
         forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked
         return OLD_HISTORY if forked else self._problem
 

@@ -160,7 +160,9 @@ async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its
     await trio.sleep(15)
     await swarm.come_to_rest(second, third)
     assert second.status.error == OLD_HISTORY
-    assert (await configs(second), await configs(worker)) == (set(), {"new"})
+    assert await configs(worker) == {"new"}
+    with pytest.raises(Refused, match=r"503 .* another manager went on alone"):
+        await configs(second)
 
 
 @given(3)
