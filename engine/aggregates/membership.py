@@ -85,9 +85,11 @@ class ReportAddresses(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
-    """This node continues alone with its copy of the cluster's log."""
+    """This node continues alone with its copy of the cluster's log. peer: its new number among Raft's members, because
+    workers may know the old one as retired, from a part of the history that is given up."""
 
     at: int
+    peer: int
     history: str
     addresses: NodeAddresses
 
@@ -160,13 +162,14 @@ class MembershipMoved(Event, frozen=True, kw_only=True):
 
 class MembershipForked(Event, frozen=True, kw_only=True):
     """From now on this manager does not talk to managers of the old history. pending: `membership.log_forked` must
-    follow; earlier versions did not record that."""
+    follow; earlier versions did not record that. peer: its new number; 0 if it kept the old one."""
 
     NAME: ClassVar[str] = "membership.forked"
     at: int
     history: str
     addresses: NodeAddresses
     pending: bool = False
+    peer: int = 0
 
 
 class MembershipLogForked(Event, frozen=True, kw_only=True):
@@ -284,7 +287,8 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
                 history=event.history,
             )
         case MembershipForked():
-            return replace(state, history=event.history, addresses=event.addresses, told=0, must_fork=event.pending)
+            state = replace(state, peer=event.peer or state.peer, history=event.history, addresses=event.addresses)
+            return replace(state, told=0, must_fork=event.pending)
         case MembershipMoved():
             return replace(state, addresses=event.addresses)
         case MembershipLogForked():
@@ -338,10 +342,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             return (MembershipManagersChanged(managers=managers),) if managers != state.managers else ()
         case ReportAddresses(addresses=addresses):
             return (MembershipMoved(addresses=addresses),) if addresses != state.addresses else ()
-        case ForkCluster():
-            return (
-                MembershipForked(at=command.at, history=command.history, addresses=command.addresses, pending=True),
-            )
+        case ForkCluster(at=at, peer=peer, history=history, addresses=addresses):
+            return (MembershipForked(at=at, peer=peer, history=history, addresses=addresses, pending=True),)
         case ReportLogForked():
             return (MembershipLogForked(point=command.point),) if state.must_fork else ()
         case ReportQuorum(lost_at=lost_at):

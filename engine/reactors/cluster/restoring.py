@@ -55,7 +55,7 @@ class SwarmBackup:
         joined = ReportJoined(
             at=at, cluster_id=self._cluster.id, node_id=self._node.id, peer=new_peer(entropy), addresses=addresses
         )
-        return joined, ForkCluster(at=at, history=new_history(entropy), addresses=addresses)
+        return joined, ForkCluster(at=at, peer=joined.peer, history=new_history(entropy), addresses=addresses)
 
     def summary(self, addresses: NodeAddresses) -> Iterator[str]:
         """Yield what the backup contains, and what the administrator has to do next."""

@@ -8,7 +8,6 @@ Does not know: the tasks of managers and workers (manager.py, worker.py), HTTP.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import tempfile
 from functools import partial
@@ -290,11 +289,11 @@ class SwarmService:
         self._root_of(request)
         interfaces = await self._networks.interfaces()
         addresses = await addresses_after_fork(self._context.ports.peers, own.addresses, request.addresses, interfaces)
-        history = new_history(self._context.entropy)
+        peer, history = new_peer(self._context.entropy), new_history(self._context.entropy)
         unlock_key = self._part.agent.identity.unlock_key if self._part is not None else b""
         with trio.CancelScope(shield=True):
             # The other managers refuse its connections before it becomes a cluster of its own.
-            fork = ForkCluster(at=self._context.clock.now_ns(), history=history, addresses=addresses)
+            fork = ForkCluster(at=self._context.clock.now_ns(), peer=peer, history=history, addresses=addresses)
             await self._context.application.execute(fork, cause=cause)
             await self._stop()
             await self._resume(unlock_key)
@@ -347,13 +346,18 @@ class SwarmService:
         """Tell a worker that has lost its managers where they are now. Both sides prove by their certificates that they
         belong to one swarm, so the token is not needed. Raises Rejected on any other node of a swarm."""
         part = self._part
-        if part is not None and not self._membership.peer and part.agent.trouble and not part.agent.removed:
-            for address in request.managers:
-                with contextlib.suppress(PortError):
-                    await (await part.agent.identity.dial(address)).frames.aclose()
-                    await self._report(ReportManagers(managers=(join_address(*split_address(address, PORT)),)))
-                    return
-        raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
+        if part is None or self._membership.peer or not part.agent.trouble or part.agent.removed:
+            raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
+        failures = []
+        for address in request.managers:
+            try:
+                await (await part.agent.identity.dial(address)).frames.aclose()
+            except PortError as error:
+                failures.append(f"It cannot use {address} as a manager of its present swarm: {error.message}.")
+            else:
+                await self._report(ReportManagers(managers=(join_address(*split_address(address, PORT)),)))
+                return
+        raise Rejected(Reason.UNAVAILABLE, " ".join((ALREADY_JOINED, *failures)))
 
     async def _prepared(self) -> None:
         """Return when this node has its role in the cluster, or has failed."""
@@ -445,6 +449,8 @@ class SwarmService:
         async with self._turn:
             if not self._membership.joined or self._membership.peer == peer or self._part is None:
                 return
+            if self._membership.peer and orders.history != self._membership.history:
+                return  # They arrived during a fork.
             identity = self._part.agent.identity
             await self._stop()
             try:

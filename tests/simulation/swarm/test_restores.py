@@ -33,3 +33,24 @@ async def test_a_manager_stops_and_keeps_its_log_if_a_restored_majority_has_lost
     assert (await listed(swarm.leader))["host1"] == "down unreachable"
     await go_on_alone(intact)
     assert await configs(intact) == {"one", "two", "three"}
+
+
+@given(2, 1)
+async def test_a_worker_accepts_a_restored_manager_that_was_demoted_after_the_backup(swarm: Swarm) -> None:
+    restored, lost, worker = swarm.hosts
+    await trio.sleep(1)
+    restore = restored.snapshot()
+    await swarm.set_role(restored.status.node_id, "worker", lost)
+    await trio.sleep(20)
+    await lost.stay_off()
+    await restored.stay_off()
+    restore()
+    restored.heal()
+    await trio.sleep(10)
+    token = (await must(restored, "GET", "/swarm"))["JoinTokens"]["Worker"]
+    with pytest.raises(Refused, match=r"already part of a swarm.* is no longer a manager"):
+        await swarm.join(worker, "Worker", restored, token)
+    await go_on_alone(restored)
+    await trio.sleep(1)
+    await swarm.join(worker, "Worker", restored)
+    await swarm.come_to_rest(lost)
