@@ -107,16 +107,23 @@ async def _ask(
 
 
 async def addresses_after_fork(
-    network: PeerNetwork, own: NodeAddresses, wishes: AddressWishes, interfaces: Sequence[HostInterface]
+    network: PeerNetwork,
+    own: NodeAddresses,
+    wishes: AddressWishes,
+    interfaces: Sequence[HostInterface],
+    *,
+    is_listening: bool,
 ) -> NodeAddresses:
     """Return the addresses with which a manager goes on alone: its own, unless the user names others. They are tried
-    first, because a fork cannot be undone. Raises Rejected."""
-    if not (wishes.advertise or wishes.data_path) and split_address(wishes.listen, PORT) == (ANY_ADDRESS, PORT):
+    first, because a fork cannot be undone. is_listening: whether the manager holds its own port. Raises Rejected."""
+    addresses = own
+    if wishes.advertise or wishes.data_path or split_address(wishes.listen, PORT) != (ANY_ADDRESS, PORT):
+        advertise = wishes.advertise or split_address(own.advertise, PORT)[0]
+        addresses = node_addresses(replace(wishes, advertise=advertise), interfaces)
+    elif is_listening:
         return own
-    advertise = wishes.advertise or split_address(own.advertise, PORT)[0]
-    addresses = node_addresses(replace(wishes, advertise=advertise), interfaces)
     host, port = split_address(addresses.listen, PORT)
-    is_own_port = port == split_address(own.listen, PORT)[1]
+    is_own_port = is_listening and port == split_address(own.listen, PORT)[1]
     if words := await _cannot_listen(network, host, 0 if is_own_port else port):
         raise Rejected(Reason.SYSTEM, words)
     return addresses

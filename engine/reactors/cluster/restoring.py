@@ -38,6 +38,7 @@ class SwarmBackup:
         self._cluster = views.cluster
         self._node = views.nodes.find(node_id)
         self._events = events
+        self.node_id = self._node.id
 
     def addresses(self, wishes: AddressWishes, interfaces: Sequence[HostInterface]) -> NodeAddresses:
         """Return the restored manager's addresses: by default those of the backup, if this machine has them.

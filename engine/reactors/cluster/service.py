@@ -120,6 +120,8 @@ class SwarmService:
         self._part: Manager | Worker | None = None
         self._error = self._last_logged = ""
         self._locked = False
+        self._restart_key = b""
+        """The unlock key with which a role that has failed is started again."""
         self._stopping, self._ended = trio.Event(), trio.Event()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -283,14 +285,19 @@ class SwarmService:
         own = self._membership
         if not own.peer or self._locked:
             raise Rejected(Reason.UNAVAILABLE, LOCKED if self._locked else WORKER)
-        if self._part is not None and self.manager.views.nodes.get(own.node_id) is None:
+        part = self._part
+        unlock_key = self._restart_key if part is None else part.agent.identity.unlock_key
+        if part is None:
+            await self._check_own_log(unlock_key)
+        elif self.manager.views.nodes.get(own.node_id) is None:
             raise Rejected(Reason.UNAVAILABLE, "this manager has not received the swarm's log, and cannot go on alone")
         request.spec.check()
         self._root_of(request)
         interfaces = await self._networks.interfaces()
-        addresses = await addresses_after_fork(self._context.ports.peers, own.addresses, request.addresses, interfaces)
+        addresses = await addresses_after_fork(
+            self._context.ports.peers, own.addresses, request.addresses, interfaces, is_listening=part is not None
+        )
         peer, history = new_peer(self._context.entropy), new_history(self._context.entropy)
-        unlock_key = self._part.agent.identity.unlock_key if self._part is not None else b""
         with trio.CancelScope(shield=True):
             # The other managers refuse its connections before it becomes a cluster of its own.
             fork = ForkCluster(at=self._context.clock.now_ns(), peer=peer, history=history, addresses=addresses)
@@ -302,6 +309,17 @@ class SwarmService:
         if self._error:
             raise Rejected(Reason.SYSTEM, self._error)
         return own.node_id
+
+    async def _check_own_log(self, unlock_key: bytes) -> None:
+        """Verify `cluster/` of a manager that has failed, because a recorded fork cannot be undone. Raises Rejected."""
+        try:
+            backup = await trio.to_thread.run_sync(
+                restoring.read_backup, self._folder.path, unlock_key, self._context.entropy
+            )
+        except (Rejected, PortError) as error:
+            raise Rejected(Reason.UNAVAILABLE, f"this manager cannot go on alone: {error.message}") from error
+        if backup.node_id != self._membership.node_id:
+            raise Rejected(Reason.UNAVAILABLE, self._foreign_log)
 
     async def join(self, request: JoinSwarm, cause: Cause) -> None:
         """Return when this node is part of the cluster. Raises Rejected and PortError. This node is then in no
@@ -588,8 +606,9 @@ class SwarmService:
         if error.message != self._last_logged:
             logger.error("this node takes no part in its swarm: %s", error.message)
         self._error = self._last_logged = error.message
+        self._restart_key = unlock_key
         if not isinstance(error, LogDamaged):
-            self._nursery.start_soon(self._restart, unlock_key, name="restart of the swarm")
+            self._nursery.start_soon(self._restart, name="restart of the swarm")
 
     async def _start(
         self, membership: MembershipState, identity: NodeIdentity, *, found: bool = False
@@ -644,11 +663,11 @@ class SwarmService:
             self._part = self.guests = self.router = None
             self._ended.set()
 
-    async def _restart(self, unlock_key: bytes) -> None:
+    async def _restart(self) -> None:
         await trio.sleep(RESTART_S)
         async with self._turn:
             if self._part is None and self._error and self._membership.joined:
-                await self._resume(unlock_key)
+                await self._resume(self._restart_key)
 
     async def _stop(self, *, goodbye: bool = False) -> None:
         """goodbye: tell the leader, which reports the node down. Not if it comes back at once in another role."""
@@ -657,7 +676,7 @@ class SwarmService:
         if self._part is not None:
             self._stopping.set()
             await self._ended.wait()
-        self._locked, self._error = False, ""
+        self._locked, self._error, self._restart_key = False, "", b""
 
     @staticmethod
     def _as_manager(part: Manager | Worker) -> Manager:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 import trio
 
+from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, must
 from tests.simulation.swarm.test_recovery import back_up, listed, recoveries
 from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
@@ -54,3 +56,27 @@ async def test_a_worker_accepts_a_restored_manager_that_was_demoted_after_the_ba
     await trio.sleep(1)
     await swarm.join(worker, "Worker", restored)
     await swarm.come_to_rest(lost)
+
+
+async def copy_log(backup: Path, host: Host) -> Callable[[], None]:
+    """Restart a host with the `cluster/` of a backup. Return a function that puts its own one back."""
+    await host.stay_off()
+    restore = host.snapshot("cluster")
+    shutil.rmtree(host.disk / "cluster")
+    shutil.copytree(backup / "cluster", host.disk / "cluster")
+    host.heal()
+    await trio.sleep(2)
+    return restore
+
+
+@given(3)
+async def test_a_refused_force_new_cluster_does_not_fork_later(swarm: Swarm) -> None:
+    first, second, _ = swarm.hosts
+    restore = await copy_log(await back_up(first, "--keys"), second)
+    with pytest.raises(Refused, match="has the log of a swarm"):
+        await go_on_alone(second)
+    await second.stay_off()
+    restore()
+    second.heal()
+    await swarm.come_to_rest()
+    assert second.manager.history == first.manager.history
