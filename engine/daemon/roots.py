@@ -39,6 +39,7 @@ FOLDER_MODES = {
 """Folders of the data root. Other users may traverse `volumes`, as in moby; the mode of the data root keeps them
 out."""
 _FILES = (
+    "before-leave-",
     "before-restore-",
     "engine-id",
     "events.db",

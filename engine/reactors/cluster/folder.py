@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import tempfile
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -71,6 +72,15 @@ class ClusterFolder:
             elif path.name not in (KEYS, DISPOSABLE):
                 path.unlink(missing_ok=True)
         self.keep()
+
+    def set_aside(self, prefix: str) -> Path:
+        """Move the folder into a new one in the data root, and return that. Blocking. Raises PortError."""
+        try:
+            aside = Path(tempfile.mkdtemp(prefix=prefix, dir=self.path.parent))
+            self.path.rename(aside / self.path.name)
+        except OSError as error:
+            raise PortError("set the swarm's log aside", f"{self.path}: {error.strerror}") from error
+        return aside
 
     async def remove(self) -> None:
         if self.path.exists():

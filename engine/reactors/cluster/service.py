@@ -351,6 +351,7 @@ class SwarmService:
                 await self._resume(unlock_key)
                 if self._error:  # such as a port that another program has
                     words = self._error
+                    self._folder.mark_disposable()
                     await self._leave(cause)
                     raise Rejected(Reason.SYSTEM, words)
         with trio.move_on_at(deadline):
@@ -406,20 +407,25 @@ class SwarmService:
                 await self._leave(cause)
 
     async def _leave(self, cause: Cause) -> None:
-        if self._membership.peer and self._error != self._foreign_log:
+        """Only a manager that runs knows that the log is its own. Any other sets it aside."""
+        was_manager = bool(self._membership.peer)
+        if was_manager and self._part is not None:
             self._folder.mark_disposable()
         await self._context.application.execute(LeaveCluster(at=self._context.clock.now_ns()), cause=cause)
         await self._stop(goodbye=True)
-        await self._clear()
+        await self._clear(set_aside=was_manager)
 
-    async def _clear(self) -> None:
+    async def _clear(self, *, set_aside: bool = False) -> None:
         """Remove what a cluster has left on this node. The directory goes last: while it exists, each start does this
-        again."""
+        again. set_aside: move a log that may not be deleted out of the way."""
         from engine.reactors.services.task_agent import clear_node
 
         clear = partial(clear_node, self._context, self._support)
         is_clear = await log_failure(clear, "the swarm's tasks are not all removed")
-        if self._folder.has_foreign_log:
+        if self._folder.has_foreign_log and set_aside and is_clear:
+            aside = await trio.to_thread.run_sync(self._folder.set_aside, "before-leave-")
+            logger.warning("this manager could not use the swarm's log, which is in %s now", aside)
+        elif self._folder.has_foreign_log:
             logger.warning("%s", self._foreign_log)
         elif is_clear:
             await self._folder.remove()

@@ -80,3 +80,13 @@ async def test_a_refused_force_new_cluster_does_not_fork_later(swarm: Swarm) -> 
     second.heal()
     await swarm.come_to_rest()
     assert second.manager.history == first.manager.history
+
+
+@given(2)
+async def test_a_manager_that_leaves_sets_a_log_aside_that_it_could_not_use(swarm: Swarm) -> None:
+    first, second = swarm.hosts
+    backup = await back_up(first)
+    await copy_log(backup, second)
+    await must(second, "POST", "/swarm/leave?force=1")
+    [aside] = second.disk.glob("before-leave-*/cluster/events.db")
+    assert (aside.read_bytes(), second.status.error) == ((backup / "cluster/events.db").read_bytes(), "")
