@@ -112,6 +112,12 @@ class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
     recovering: bool
 
 
+class ReportLogRewound(MembershipCommand, frozen=True, kw_only=True):
+    """The only manager's log went back in time to `position`, and nobody has the later events."""
+
+    position: int
+
+
 class ReportDiskRecovered(MembershipCommand, frozen=True, kw_only=True):
     full_at: int
 
@@ -192,6 +198,13 @@ class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
     recovering: bool
 
 
+class MembershipLogRewound(Event, frozen=True, kw_only=True):
+    """The only manager's copy of the cluster's log went back in time, and goes on after `position`."""
+
+    NAME: ClassVar[str] = "membership.log_rewound"
+    position: int
+
+
 class MembershipDiskRecovered(Event, frozen=True, kw_only=True):
     """This node's disk had been full since `full_at`, which could not be recorded then."""
 
@@ -225,6 +238,7 @@ MembershipEvent = (
     | MembershipLogForked
     | MembershipQuorumChanged
     | MembershipRecoveryChanged
+    | MembershipLogRewound
     | MembershipDiskRecovered
     | MembershipLeft
     | ClusterChanged
@@ -245,6 +259,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
     (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipQuorumChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipRecoveryChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipLogRewound): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipDiskRecovered): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
     (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
@@ -304,6 +319,8 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
             return replace(state, quorum_lost_at=0 if event.regained else event.lost_at)
         case MembershipRecoveryChanged():
             return replace(state, recovering=event.recovering)
+        case MembershipLogRewound():
+            return replace(state, told=min(state.told, event.position))
         case MembershipDiskRecovered():
             return state
         case MembershipLeft():
@@ -321,6 +338,7 @@ MembershipCommands = (
     | ReportLogForked
     | ReportQuorum
     | ReportRecovery
+    | ReportLogRewound
     | ReportDiskRecovered
     | LeaveCluster
     | ReportClusterChange
@@ -351,6 +369,8 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             return (quorum,) if bool(lost_at) != bool(state.quorum_lost_at) else ()
         case ReportRecovery(recovering=recovering):
             return (MembershipRecoveryChanged(recovering=recovering),) if recovering != state.recovering else ()
+        case ReportLogRewound():
+            return (MembershipLogRewound(position=command.position),)
         case ReportDiskRecovered():
             return (MembershipDiskRecovered(full_at=command.full_at),)
         case LeaveCluster():

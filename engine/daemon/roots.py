@@ -45,6 +45,7 @@ _FILES = (
     "events.db",
     "head-key.pem",
     "keys.db",
+    "last-applied",
     "last-seen",
     "lock",
     "reserve",

@@ -96,6 +96,8 @@ class Raft:
         self.recovering = False
         """Whether this member has lost entries that it had acknowledged, and has not caught up since. The node sets it
         again after a restart."""
+        self.former_members = 0
+        """The number of members before the entries were lost, if the node knows it."""
         self.diverged_at = 0
         """A committed entry in whose place a leader has another one; 0 if there is none. The node must then stop."""
         self._restored: Snapshot | None = None
@@ -319,12 +321,12 @@ class Raft:
     def _abstains(self) -> bool:
         """Whether this member's vote could elect a leader that lacks a committed entry. Of two voters, each has all of
         them, and neither could be elected without the other."""
-        return self.recovering and len(self.configuration.voters) not in (1, 2)
+        return self.recovering and (len(self.configuration.voters) not in (1, 2) or self.former_members > 2)
 
     @property
     def _may_campaign(self) -> bool:
-        if self._abstains:
-            return False
+        if self._abstains or (self.recovering and len(self.configuration.voters) < self.former_members):
+            return False  # The lost entries may have added voters, without which it would count a false majority.
         # A member that was removed while it was the leader may have the only log with its removal. With pre-votes it
         # does not disturb another leader.
         return (self._is_voter or (self._needed_without_vote and self.options.pre_vote)) and self._restored is None

@@ -188,14 +188,21 @@ class Node:
         """Whether this member has lost acknowledged entries, and takes no part in elections until it has them again."""
         return self._raft.recovering
 
-    def assume_applied(self, position: int, *, was_recovering: bool) -> None:
+    @property
+    def last_position(self) -> int:
+        """The last event on this member's disk, whether committed or not."""
+        return self._recorder.tail.position
+
+    def assume_applied(self, position: int, *, members: int, was_recovering: bool) -> None:
         """Tell this member, before it receives a message, what is known of its log from elsewhere.
 
         Args:
             position: An event that it has applied before. If the log ends earlier, it was replaced by an older copy.
+            members: How many there were at that event; 0 if that is unknown.
             was_recovering: Whether it had not finished a recovery when it stopped.
         """
         self._raft.recovering = was_recovering or self._recorder.tail.position < position
+        self._raft.former_members = members
 
     @property
     def committed(self) -> int:

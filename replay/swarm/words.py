@@ -71,6 +71,8 @@ def of_swarm(event: Event) -> str:
         case membership.MembershipRecoveryChanged():
             lost = "found that its copy of the swarm's log had gone back in time, and stopped voting"
             return lost if event.recovering else "has the whole log of the swarm again"
+        case membership.MembershipLogRewound():
+            return f"found that the swarm's log had gone back in time to @{event.position}, and went on from there"
         case membership.MembershipJoined():
             return f"joined a swarm as a {'manager' if event.peer else 'worker'}, node {event.node_id}"
         case task_file.FileCreated():

@@ -20,7 +20,7 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.cluster import ClusterState, EndRootRotation
 from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Cause, Command, Decider, Reason, Rejected
-from engine.aggregates.membership import SELF, MembershipState, ReportQuorum, ReportRecovery
+from engine.aggregates.membership import SELF, MembershipState, ReportLogRewound, ReportQuorum, ReportRecovery
 from engine.aggregates.node import STOPPED, STRANDED, MoveNode, NodeState, NodeStatus, ReportNodeDown, ReportNodeReady
 from engine.aggregates.values.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.aggregates.values.sealed import EncryptedValue
@@ -44,6 +44,7 @@ from engine.reactors.base import ReactorContext
 from engine.reactors.cluster import ids
 from engine.reactors.cluster.agent import Agent
 from engine.reactors.cluster.authority import Authority
+from engine.reactors.cluster.high_water_mark import Applied, HighWaterMark
 from engine.reactors.cluster.identity import NodeIdentity
 from engine.reactors.cluster.leader import LeaderDuties
 from engine.reactors.cluster.news import ClusterNews
@@ -63,6 +64,8 @@ LEADERLESS_S = 2.0
 NO_QUORUM_S = 5.0
 MANAGERS_MAX = 256
 GOODBYE_S = 0.5
+MARK_S = 0.5
+"""The least time between two writes of the high-water mark."""
 LEFT_BEHIND = "this manager does not receive the swarm's log: {}. Run this command on another manager"
 RECOVERING = (
     "this manager's copy of the swarm's log is older than what it has acknowledged. It does not vote until a leader has"
@@ -97,6 +100,7 @@ class Manager:
         self._context = context
         self._describe = describe
         self._found = found
+        self._mark = HighWaterMark(directory.parent, membership.peer)
         self._identity_pause = trio.CancelScope()
         self._members_ever = MembersEver()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
@@ -131,13 +135,13 @@ class Manager:
     async def running(self) -> AsyncIterator[Manager]:
         """Take part in the cluster during the block; afterwards another manager becomes the leader. Raises PortError if
         the log or the port cannot be used."""
+        await self._mark.load()
         listener = await self._context.ports.peers.listen(*split_address(self.addresses.listen, PORT))
         server = PeerServer(lambda: self.identity.credentials, PeerRequests(self))
         async with contextlib.aclosing(listener), trio.open_nursery() as network:
             await network.start(self.connections.run)
             async with self.log.running(), trio.open_nursery() as serving:
-                own = self._context.application.state(MEMBERSHIP, SELF)
-                self.log.node.assume_applied(own.told, was_recovering=own.recovering)
+                await self._compare_with_mark()
                 serving.start_soon(server.run, listener)
                 news = ClusterNews(self._context, self.log, self._news_begin)
                 async with trio.open_nursery() as nursery:
@@ -145,6 +149,7 @@ class Manager:
                     run_forever(nursery, "node identity", self._keep_identity)
                     run_forever(nursery, "quorum", self._record_quorum)
                     run_forever(nursery, "recovery", self._record_recovery)
+                    run_forever(nursery, "high-water mark", self._keep_mark)
                     run_forever(nursery, "leader", self.duties.run)
                     run_forever(nursery, "session with the leader", self.agent.run)
                     self.services.start(nursery)
@@ -152,8 +157,33 @@ class Manager:
                     nursery.cancel_scope.cancel()
                 await self._say_goodbye()
                 await self.log.retire()
+                with contextlib.suppress(PortError):  # A lower mark is still true.
+                    await self._raise_mark()
                 serving.cancel_scope.cancel()
             network.cancel_scope.cancel()
+
+    async def _compare_with_mark(self) -> None:
+        """Find out, before Raft's first step, whether the log has gone back in time. The only manager goes on with
+        what it has, because nobody has more."""
+        node, mark = self.log.node, self._mark.applied
+        own = self._context.application.state(MEMBERSHIP, SELF)
+        applied, position = max(own.told, mark.position), node.last_position
+        node.assume_applied(applied, members=mark.managers, was_recovering=own.recovering)
+        if position < applied and mark.managers <= 1 and node.configuration.voters == (self.log.id,):
+            logger.warning("the swarm's log has gone back in time: its events after number %d are lost", position)
+            await self._context.report_with_retry("cluster", "recovery", ReportLogRewound(position=position))
+            await self._mark.save(Applied(position, managers=1))
+
+    async def _keep_mark(self) -> None:
+        while True:
+            await log_grows(self.log.application.pump, self._mark.applied.position)
+            await self._raise_mark()
+            await trio.sleep(MARK_S)
+
+    async def _raise_mark(self) -> None:
+        position = self.log.application.position
+        if position > self._mark.applied.position:
+            await self._mark.save(Applied(position, sum(1 for node in self.views.nodes if node.peer)))
 
     async def _say_goodbye(self) -> None:
         """Inform the others that this node stops, because a leader has no session that would do it."""

@@ -31,6 +31,7 @@ from engine.eventlog.fingerprint import fingerprint_of
 from engine.eventlog.log_file import LogFile
 from engine.planning.swarm import SwarmStatus
 from engine.raft.storage import ClusterRecorder
+from engine.reactors.cluster import high_water_mark
 from engine.reactors.cluster.manager import Manager
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
 from tests.simulation.drivers.host import SimulatedHost
@@ -97,7 +98,7 @@ class Host(Lives):
         cluster = self.disk / "cluster"
         self.peers.die()
         self.thaw()
-        super()._leave(ways)
+        super()._leave({**ways, high_water_mark.FILE: shutil.copy})
         if cluster.exists():
             lost = () if "views.db" in ways else ("views.db*", "*.new")
             shutil.copytree(cluster, self.disk / "cluster", ignore=shutil.ignore_patterns("*-shm", *lost))

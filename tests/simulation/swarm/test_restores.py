@@ -90,3 +90,77 @@ async def test_a_manager_that_leaves_sets_a_log_aside_that_it_could_not_use(swar
     await must(second, "POST", "/swarm/leave?force=1")
     [aside] = second.disk.glob("before-leave-*/cluster/events.db")
     assert (aside.read_bytes(), second.status.error) == ((backup / "cluster/events.db").read_bytes(), "")
+
+
+@given(3)
+async def test_a_manager_notices_the_loss_of_changes_that_clients_are_not_told_of(swarm: Swarm) -> None:
+    leader, restored, behind = swarm.hosts
+    await behind.stay_off()
+    await trio.sleep(20)
+    restore = restored.snapshot("cluster")
+    await swarm.rotate("ManagerToken", leader)
+    tokens = (await must(leader, "GET", "/swarm"))["JoinTokens"]
+    await trio.sleep(1)
+    await leader.stay_off()
+    await restored.stay_off()
+    restore()
+    restored.heal()
+    behind.heal()
+    await trio.sleep(20)
+    assert (swarm.leader, recoveries(restored)) == (None, [True])
+    leader.heal()
+    await swarm.come_to_rest()
+    assert (await must(restored, "GET", "/swarm"))["JoinTokens"] == tokens
+
+
+async def go_back_to_being_alone(swarm: Swarm, folder: str, managers: int) -> None:
+    """Add managers, and start the first one with a copy from before that, while the others are cut off from it."""
+    first = swarm.hosts[0]
+    await trio.sleep(1)
+    restore = first.snapshot(folder)
+    for host in swarm.hosts[1:managers]:
+        await swarm.join(host, "Manager", first)
+    await create(first, "acknowledged")
+    await trio.sleep(1)
+    await first.stay_off()
+    restore()
+    swarm.isolate(first)
+    first.heal()
+    await trio.sleep(10)
+
+
+@given(1, others=2)
+async def test_a_log_from_when_its_manager_was_alone_does_not_make_it_lead(swarm: Swarm) -> None:
+    first = swarm.hosts[0]
+    await go_back_to_being_alone(swarm, "cluster", managers=3)
+    assert "older than what it has acknowledged" in first.status.error
+    swarm.heal()
+    await swarm.come_to_rest()
+    assert await configs(first) == {"acknowledged"}
+
+
+@given(1, others=1)
+async def test_the_first_of_two_managers_votes_for_the_one_that_its_restored_log_lacks(swarm: Swarm) -> None:
+    await go_back_to_being_alone(swarm, "cluster", managers=2)
+    assert swarm.leader is None
+    swarm.heal()
+    await swarm.come_to_rest()
+    assert await configs(swarm.hosts[0]) == {"acknowledged"}
+
+
+@given(1)
+async def test_the_only_manager_reports_new_events_after_its_log_went_back(swarm: Swarm) -> None:
+    [only] = swarm.hosts
+    await trio.sleep(1)
+    restore = only.snapshot("cluster")
+    await create(only, *"abcdefgh")
+    await trio.sleep(1)
+    await only.stay_off()
+    restore()
+    only.heal()
+    await swarm.come_to_rest()
+    await create(only, "after")
+    await trio.sleep(1)
+    own = [recorded.event for recorded in only.engine.reactor_context.application.history("membership:self")]
+    assert [event.NAME for event in own].count("membership.log_rewound") == 1
+    assert own[-1].attributes == {"name": "after"}
