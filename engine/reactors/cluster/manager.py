@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -71,6 +72,13 @@ RECOVERING = (
     "this manager's copy of the swarm's log is older than what it has acknowledged. It does not vote until a leader has"
     " brought it up to date. If no other manager has a newer copy, run `docker swarm init --force-new-cluster`"
 )
+SPLIT = (
+    "the swarm has a manager at {} that this manager's log does not know: this one's disk was put back to an earlier"
+    " state, and the swarm has gone on without it. Leave the swarm and join it again. To keep this manager's state"
+    " instead, run `docker swarm init --force-new-cluster`"
+)
+SPLIT_S = 10.0
+"""How long that is reported after the other manager's last attempt to connect."""
 
 logger = logging.getLogger("ishmael.swarm")
 
@@ -104,6 +112,8 @@ class Manager:
         self._identity_pause = trio.CancelScope()
         self._members_ever = MembersEver()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
+        self._unknown_manager = "", -math.inf
+        """The address of a manager that this leader's log should have and has not, and when it last connected."""
         self._learned: dict[PeerID, str] = {}
         self._moves: dict[tuple[PeerID, str], str] = {}
         """By manager and its address in the log, the address that it has named itself."""
@@ -229,8 +239,9 @@ class Manager:
     # -- for the API ---------------------------------------------------------------------------------------------------
 
     async def execute(self, *commands: Command, cause: Cause) -> Committed:
-        """See `ClusterLog.execute`. A manager that cannot write refuses at once: it would not learn the outcome."""
-        if self.log.node.disk_trouble:
+        """See `ClusterLog.execute`. A manager that cannot write refuses at once: it would not learn the outcome. So
+        does one that the swarm has gone on without, because the change would be lost."""
+        if self.log.node.disk_trouble or self._split:
             raise PortError("change the swarm", self.trouble, fault=Fault.UNAVAILABLE)
         return await self.log.execute(*commands, cause=cause)
 
@@ -317,14 +328,29 @@ class Manager:
         """A problem for users; "" if there is none."""
         if self.log.node.disk_trouble:
             return f"this manager cannot write its log, and takes no part until it can: {self.log.node.disk_trouble}"
-        if self.exclusion:
-            return self.exclusion
+        if exclusion := self._split or self.exclusion:
+            return exclusion
         if self.log.node.recovering:
             return RECOVERING
         if self.log.leader is None:
             return NO_LEADER
         forked = self.knows_of_fork if self.log.leader == self.log.id else self.agent.forked
         return OLD_HISTORY if forked else self._problem
+
+    @property
+    def _split(self) -> str:
+        address, seen_at = self._unknown_manager
+        return SPLIT.format(address) if trio.current_time() - seen_at < SPLIT_S else ""
+
+    async def note_manager(self, peer: int, address: str) -> None:
+        """A node with a manager's certificate of this history has connected. A leader that a majority confirms has all
+        committed events, and so knows every such number, unless its disk went back in time."""
+        if peer in self._members_ever.peers or not (self.log.node.may_decide and await self.refresh()):
+            return
+        if peer not in self._members_ever.peers:
+            if not self._split:
+                logger.error("%s", SPLIT.format(address))
+            self._unknown_manager = address, trio.current_time()
 
     @property
     def knows_of_fork(self) -> bool:

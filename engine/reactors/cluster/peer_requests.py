@@ -97,6 +97,9 @@ class PeerRequests:
                 with trio.move_on_after(JOIN_S):
                     await connection.frames.send(await self._join(first, connection.remote))
             case RaftHello():
+                member = self._check_member(connection.identity)
+                if member.peer and first.history == self._manager.history:
+                    await self._manager.note_manager(member.peer, connection.remote)
                 self._check_manager(connection.identity, first.history, first.sender)
                 if first.to != self._manager.log.id:
                     raise forbidden(f"{self._manager.name_of(self._manager.log.id)} has taken this manager's address")

@@ -164,3 +164,18 @@ async def test_the_only_manager_reports_new_events_after_its_log_went_back(swarm
     own = [recorded.event for recorded in only.engine.reactor_context.application.history("membership:self")]
     assert [event.NAME for event in own].count("membership.log_rewound") == 1
     assert own[-1].attributes == {"name": "after"}
+
+
+@given(1, others=2)
+async def test_a_data_root_from_when_its_manager_was_alone_reports_the_split(swarm: Swarm) -> None:
+    first, second, _ = swarm.hosts
+    await go_back_to_being_alone(swarm, "", managers=3)
+    swarm.heal()
+    await trio.sleep(30)
+    assert "the swarm has gone on without it" in first.status.error
+    with pytest.raises(Refused, match=r"503 .* has gone on without it"):
+        await create(first, "lost")
+    assert (await listed(second))["host1"] == "down unreachable"
+    await go_on_alone(first)
+    await trio.sleep(5)
+    await create(first, "kept")
