@@ -36,13 +36,15 @@ class AddressWishes(msgspec.Struct, frozen=True, kw_only=True):
 class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
     """listen, advertise: `host:port`; other nodes connect to the second. local: this host's address. data_path: the
     address for container traffic between nodes; "" means the advertised address. requested: what these were
-    derived from; None if an earlier version did not record it."""
+    derived from; None if an earlier version did not record it. has_data_path: whether the host had `data_path`,
+    which may also be the address of a router in front of it."""
 
     listen: str
     advertise: str
     local: str
     data_path: str = ""
     requested: AddressWishes | None = None
+    has_data_path: bool = False
 
 
 class MembershipCommand(Command, frozen=True, kw_only=True):

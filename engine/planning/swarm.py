@@ -177,6 +177,7 @@ def node_addresses(
         local=local,
         data_path=data_path,
         requested=wishes,
+        has_data_path=data_path in _all(interfaces),
     )
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
+from msgspec.structs import replace
+
 from engine.aggregates.decider import Rejected
 from engine.aggregates.membership import MembershipState, NodeAddresses
 from engine.aggregates.values.interfaces import HostInterface
@@ -41,11 +43,18 @@ async def current_addresses(
     except Rejected:  # The interface has no address yet, or the host has several.
         return addresses
     # Otherwise a fixed address that is gone would pass for that of a router in front of the host.
-    return addresses if moved.advertise == addresses.advertise and is_stranded(addresses, interfaces) else moved
+    if moved.advertise == addresses.advertise and _has_lost_advertised(addresses, interfaces):
+        return addresses
+    return replace(moved, has_data_path=addresses.has_data_path) if moved.data_path == addresses.data_path else moved
 
 
 def is_stranded(addresses: NodeAddresses, interfaces: Sequence[HostInterface]) -> bool:
     """Return whether a node advertises an address that its host once had, and has no longer."""
+    has_lost_data_path = addresses.has_data_path and not has_address(interfaces, addresses.data_path)
+    return has_lost_data_path or _has_lost_advertised(addresses, interfaces)
+
+
+def _has_lost_advertised(addresses: NodeAddresses, interfaces: Sequence[HostInterface]) -> bool:
     return split_address(addresses.advertise, PORT)[0] == addresses.local and not has_address(
         interfaces, addresses.local
     )

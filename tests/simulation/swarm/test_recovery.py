@@ -346,6 +346,21 @@ async def test_a_node_whose_fixed_address_is_gone_is_down_until_it_is_back(swarm
     await swarm.come_to_rest()
 
 
+@given(1, others=2)
+async def test_a_node_is_down_without_its_fixed_data_path_address_unless_it_never_had_it(swarm: Swarm) -> None:
+    manager, worker, behind_router = swarm.hosts
+    token, address = (await must(manager, "GET", "/swarm"))["JoinTokens"]["Worker"], worker.address
+    body = {"ListenAddr": "0.0.0.0:2377", "RemoteAddrs": [manager.address], "JoinToken": token}
+    await must(worker, "POST", "/swarm/join", body | {"DataPathAddr": address})
+    await must(behind_router, "POST", "/swarm/join", body | {"DataPathAddr": "192.0.2.9"})
+    await worker.reboot_at("10.9.0.101")
+    await trio.sleep(20)
+    assert await listed(manager) == {"host1": "ready reachable", "host2": "down", "host3": "ready"}
+    assert worker.status.error == STRANDED
+    await worker.reboot_at(address)
+    await swarm.come_to_rest()
+
+
 @given(3, 1)
 async def test_a_pause_of_the_network_costs_no_task_before_three_heartbeats_are_missed(swarm: Swarm) -> None:
     await deploy(swarm.leader, "web", {"Replicated": {"Replicas": 4}})
