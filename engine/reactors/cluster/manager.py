@@ -109,6 +109,7 @@ class Manager:
         self._describe = describe
         self._found = found
         self._mark = HighWaterMark(directory.parent, membership.peer)
+        self._mark_warning = ""
         self._identity_pause = trio.CancelScope()
         self._members_ever = MembersEver()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
@@ -167,8 +168,7 @@ class Manager:
                     nursery.cancel_scope.cancel()
                 await self._say_goodbye()
                 await self.log.retire()
-                with contextlib.suppress(PortError):  # A lower mark is still true.
-                    await self._raise_mark()
+                await self._raise_mark()
                 serving.cancel_scope.cancel()
             network.cancel_scope.cancel()
 
@@ -191,9 +191,15 @@ class Manager:
             await trio.sleep(MARK_S)
 
     async def _raise_mark(self) -> None:
+        """A mark that cannot be written, as on a full disk, stays lower and is still true."""
         position = self.log.application.position
-        if position > self._mark.applied.position:
-            await self._mark.save(Applied(position, sum(1 for node in self.views.nodes if node.peer)))
+        try:
+            if position > self._mark.applied.position:
+                await self._mark.save(Applied(position, sum(1 for node in self.views.nodes if node.peer)))
+        except PortError as error:
+            if error.message != self._mark_warning:
+                logger.warning("%s", error.message)
+            self._mark_warning = error.message
 
     async def _say_goodbye(self) -> None:
         """Inform the others that this node stops, because a leader has no session that would do it."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from engine.errors import PortError
+from tests.simulation.drivers.peers import SimulatedPeers
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, must
 from tests.simulation.swarm.test_recovery import back_up, listed, recoveries
@@ -179,3 +182,15 @@ async def test_a_data_root_from_when_its_manager_was_alone_reports_the_split(swa
     await go_on_alone(first)
     await trio.sleep(5)
     await create(first, "kept")
+
+
+@given(1)
+async def test_a_manager_whose_port_is_taken_does_not_record_a_fork(swarm: Swarm) -> None:
+    [only] = swarm.hosts
+    with patch.object(SimulatedPeers, "listen", side_effect=PortError("listen", "address already in use")):
+        only.die()
+        await trio.sleep(1)
+        with pytest.raises(Refused, match="address already in use"):
+            await go_on_alone(only)
+    await swarm.come_to_rest()
+    assert not only.manager.history
