@@ -30,8 +30,7 @@ def test_a_blocked_port_and_a_small_mtu_are_told_apart_and_clear_after_healing()
             )
         blocked.in_namespace("nft", BLOCK_VXLAN)
         narrow.in_namespace("ip", "link", "set", "eth0", "mtu", "1400")
-        manager.cli("network", "create", "-d", "overlay", "net")
-        create(manager, "everywhere", "--mode", "global", "--network", "net")
+        create(manager, "published", "--publish", "8080:80")  # The contract test has the tunnels of other networks.
 
         of_narrow = {("data_path", "blocked:4789"), ("mtu", "manager:4789")}
         narrow.wait_for(lambda: conditions(narrow) == of_narrow, 90)

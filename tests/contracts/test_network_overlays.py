@@ -104,6 +104,16 @@ async def test_a_probe_is_answered_only_if_a_packet_of_its_size_gets_through_the
         assert await is_answered(1350)
 
 
+async def test_a_probe_over_ipv6_needs_twenty_bytes_more() -> None:
+    async with two_hosts() as (_, near, far):
+        near.peer, far.peer = replace(near.peer, address=HOST_ADDRESS6), replace(far.peer, address=OUTSIDE_ADDRESS6)
+        assert await near.overlays.apply(near.path_to(far, False)) == {}
+        assert await far.overlays.apply(far.path_to(near, False)) == {}
+        subprocess.run(["ip", "link", "set", "uplink", "mtu", "1400"], check=True)
+        assert await near.overlays.probe(4097, far.peer, 1330, 30)
+        assert not await near.overlays.probe(4097, far.peer, 1331, 0.1)
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encrypted: bool) -> None:
     """NET-31, NET-34."""
