@@ -283,6 +283,10 @@ class SwarmManager(Protocol):
         """Bring the views to what is committed anywhere. Return False if no majority answers."""
         ...
 
+    async def refresh_for_client(self) -> bool:
+        """Like `refresh`, but a manager that has just started first learns whether it was removed."""
+        ...
+
     async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...
 
     def read_logs(

@@ -108,7 +108,7 @@ async def current(context: ApiContext) -> SwarmManager:
     """Return this node's manager, with up-to-date read models; without a majority, the response says that they may be
     old. Raises Rejected if this node is not a manager, or if the swarm goes on without it."""
     manager = swarm_of(context).manager
-    if not await manager.refresh():
+    if not await manager.refresh_for_client():
         if manager.views.nodes.get(manager.node_id) is None:  # empty lists would be wrong, and not only old
             raise Rejected(Reason.UNAVAILABLE, PREPARING)
         if manager.exclusion:

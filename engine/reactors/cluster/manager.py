@@ -60,6 +60,9 @@ S = TypeVar("S")
 READ_S = 2.0
 """How long a read waits until a majority confirms that it is current. Afterwards this manager's own state is
 returned."""
+STARTUP_S = 8.0
+"""How long after its start a manager returns no unconfirmed state. It asks the others in that time, and so learns
+whether it was removed while it was away."""
 RENEWAL_CHECK_S = 30.0
 LEADERLESS_S = 2.0
 NO_QUORUM_S = 5.0
@@ -67,7 +70,7 @@ MANAGERS_MAX = 256
 GOODBYE_S = 0.5
 MARK_S = 0.5
 """The least time between two writes of the high-water mark."""
-LEFT_BEHIND = "this manager does not receive the swarm's log: {}. Run this command on another manager"
+LEFT_BEHIND = "this manager does not receive the swarm's log: {}. Use another manager meanwhile"
 RECOVERING = (
     "this manager's copy of the swarm's log is older than what it has acknowledged. It does not vote until a leader has"
     " brought it up to date. If no other manager has a newer copy, run `docker swarm init --force-new-cluster`"
@@ -110,6 +113,7 @@ class Manager:
         self._found = found
         self._mark = HighWaterMark(directory.parent, membership.peer)
         self._mark_warning = ""
+        self._started_at = trio.current_time()
         self._identity_pause = trio.CancelScope()
         self._members_ever = MembersEver()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
@@ -258,6 +262,13 @@ class Manager:
             await self.log.read_index()
             return True
         return False
+
+    async def refresh_for_client(self) -> bool:
+        """Like `refresh`, but try again while this manager has only just started and knows of no `exclusion`."""
+        while not await self.refresh():
+            if self.exclusion or trio.current_time() >= self._started_at + STARTUP_S:
+                return False
+        return True
 
     async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
         """See `Pump.until`."""

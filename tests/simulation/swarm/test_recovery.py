@@ -163,7 +163,10 @@ async def test_a_removed_manager_does_not_answer_from_its_old_state(swarm: Swarm
     await trio.sleep(1)
     await must(first, "DELETE", f"/nodes/{node_id}?force=1")
     removed.heal()
-    await trio.sleep(5)
+    for _ in range(50):  # From the moment of its start, when it does not know yet.
+        await trio.sleep(0.1)
+        with pytest.raises(Refused, match="503"):
+            await listed(removed)
     with pytest.raises(Refused, match=r"503 .* it was removed"):
         await listed(removed)
 
