@@ -70,7 +70,7 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     not_before: when it may start. attempts: restarts of its slot since the spec has changed. attempted_at: their times,
     as far as they are within the policy's window. failures: (node, time) of the slot's recent failures.
-    crashes: how many of its predecessors in a row have failed soon after their start.
+    crashes: how many of its predecessors in a row have ended soon after their start.
     """
 
     reason: str = ""

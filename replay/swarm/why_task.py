@@ -17,6 +17,7 @@ from engine.aggregates.task import Phase, TaskState
 from engine.aggregates.values.cluster import Availability
 from engine.aggregates.values.health import HealthStatus
 from engine.aggregates.values.service import Amounts
+from engine.planning.services.restarts import is_in_crash_loop
 from replay.failures import FAILURES_MAX, Failure
 from replay.log_end import end_of
 from replay.probe_output import with_probe_output
@@ -68,6 +69,7 @@ class TaskStories:
             ("replaced by", self._fate(heir) if heir else ""),
             ("container", container.verdict if container else self._without_container(state)),
             ("health check", self._last_probe(state)),
+            ("crash loop", self._crash_loop(state)),
             ("requires", self._requirements(state)),
             failure=bool(state.seen.error),
         )
@@ -98,6 +100,15 @@ class TaskStories:
         cpus = [f"{reserved.nano_cpus / 1e9:g} CPUs"] * bool(reserved.nano_cpus)
         memory = [f"{human_size(reserved.memory_bytes)} of memory"] * bool(reserved.memory_bytes)
         return ", ".join((*spec.placement.constraints, *cpus, *memory))
+
+    def _crash_loop(self, state: TaskState) -> str:
+        """Return why a task waits longer than its restart policy says; "" if it does not."""
+        if state.desired is not Phase.READY or not is_in_crash_loop(state, state.updated_at):
+            return ""
+        label, start = self._swarm.label(f"task:{state.id}"), self._times.at(state.origin.not_before)
+        return (
+            f"{state.origin.crashes} tasks in a row have ended soon after their start, so {label} starts only {start}"
+        )
 
     def _without_container(self, state: TaskState) -> str:
         unknown = state.seen.has_container and state.node_id not in self._swarm.own_logs
@@ -168,6 +179,7 @@ class TaskStories:
             own,
             " ".join((text, *troubles[:1])),
             ("other tasks", " ".join(troubles[1:TASKS_MAX])),
+            ("crash loop", next(filter(None, map(self._crash_loop, tasks)), "")),
             ("requires", next(filter(None, needs), "")),
             ("last ended", self._fate(ended) if ended and self._fate(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),

@@ -20,6 +20,7 @@ from engine.planning.services.assignments import Assignments
 from engine.planning.services.model import succeeds
 from engine.planning.services.networks import create_swarm_network, end_swarm_network
 from engine.planning.services.orchestrator import plan_service
+from engine.planning.services.restarts import is_in_crash_loop
 from tests.support.cluster_model import ModelSwarm, node_key, spec_of
 
 GLOBAL = {"Global": {}}
@@ -145,6 +146,22 @@ def test_a_crash_loop_slows_down_and_an_update_ends_the_wait(model: ModelSwarm) 
     assert model.web.tasks_made - made == 12
     model.deploy(1)
     assert model.images() == ["v1"]
+
+
+@pytest.mark.parametrize(("delay_s", "runs_an_hour"), [(0, 12), (5, 12), (20, 180)])
+def test_tasks_that_succeed_at_once_are_a_crash_loop_unless_their_delay_is_long(
+    model: ModelSwarm, delay_s: int, runs_an_hour: int
+) -> None:
+    model.behaviour = lambda *_: Phase.COMPLETE
+    model.deploy(2400, RestartPolicy={"Delay": delay_s * SECOND_NS})
+    made = model.web.tasks_made
+    model.wait(3600)
+    assert model.web.tasks_made - made == runs_an_hour
+    assert any(is_in_crash_loop(task, model.now) for task in model.views.tasks) == (runs_an_hour == 12)
+
+    model.behaviour = succeeds
+    model.wait(361)
+    assert not any(is_in_crash_loop(task, model.now) for task in model.views.tasks)
 
 
 def test_a_node_on_which_a_service_fails_is_avoided(model: ModelSwarm) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from engine.aggregates.service import UpdateState
 from engine.aggregates.task import Phase, TaskOrigin, TaskState
 from engine.aggregates.values.cluster import SECOND_NS
+from engine.aggregates.values.service import RESTART_DELAY_NS, TaskRestartPolicy
 from engine.planning.services.draft import Draft
 from engine.planning.services.enforcer import is_lost
 
@@ -15,6 +16,8 @@ DELAY_NS_MIN = SECOND_NS // 10
 """Without any delay, a task that is rejected at once would fill the log as fast as the disks allow."""
 CRASH_NS = 60 * SECOND_NS
 """A task that fails before it has run this long has crashed."""
+INSTANT_EXIT_NS = 2 * SECOND_NS
+"""So has one that exits with code 0 this soon, such as a shell without input or a server that forks."""
 CRASHES_WITHOUT_BACKOFF = 100
 BACKOFF_NS_MAX = 300 * SECOND_NS
 """Each restart stays in the log, so a slot that keeps crashing waits longer and longer, up to this."""
@@ -58,8 +61,7 @@ def _restart(draft: Draft, task: TaskState) -> None:
     failures = [each for each in past.failures if each[1] > now - FAILURES_NS]
     if failed:
         failures.append((task.node_id, now))
-    has_crashed = failed and not (task.running_at and task.seen_at - task.running_at >= CRASH_NS)
-    crashes = past.crashes + 1 if has_crashed else 0
+    crashes = past.crashes + 1 if _has_crashed(task, policy) else 0
     origin = TaskOrigin(
         crashes=crashes,
         reason="the restart policy replaces a task that has ended",
@@ -70,6 +72,21 @@ def _restart(draft: Draft, task: TaskState) -> None:
         failures=tuple(failures[-FAILURES_KEPT:]),
     )
     draft.create(task.slot, Phase.READY, origin)
+
+
+def _has_crashed(task: TaskState, policy: TaskRestartPolicy) -> bool:
+    """A longer delay than the default is a way to run a command periodically, so its successes never count."""
+    ran_ns = task.seen_at - task.running_at if task.running_at else 0
+    if task.seen.phase is Phase.COMPLETE:
+        return ran_ns < INSTANT_EXIT_NS and policy.delay_ns <= RESTART_DELAY_NS
+    return ran_ns < CRASH_NS
+
+
+def is_in_crash_loop(task: TaskState, now: int) -> bool:
+    """Whether a task's start is or was delayed by the crashes before it, and it has not run long enough to end them."""
+    has_recovered = task.is_running and now - task.running_at >= CRASH_NS
+    is_active = task.is_wanted and not task.has_ended
+    return is_active and task.origin.crashes > CRASHES_WITHOUT_BACKOFF and not has_recovered
 
 
 def _backoff_ns(crashes: int) -> int:

@@ -8,6 +8,7 @@ from itertools import islice
 from engine.aggregates.node import NodeState, NodeStatus
 from engine.aggregates.values.condition import Condition, Severity
 from engine.planning.node_conditions import LEADER_KINDS, STUCK_REMEDY, is_stuck
+from engine.planning.services.restarts import is_in_crash_loop
 from engine.projections.cluster import ClusterViews
 from engine.reactors.base import ReactorContext
 from engine.reactors.cluster.service import SwarmService
@@ -38,6 +39,7 @@ def swarm_conditions(context: ReactorContext, swarm: SwarmService) -> Iterator[C
         yield from _nodes(manager.views)
         yield from islice(_of_other_nodes(manager.views, status.node_id), _OF_OTHER_NODES_MAX)
         yield from _tasks(manager.views, now)
+        yield from _crash_loops(manager.views, now)
 
 
 def _managers(managers: Sequence[NodeState], unreachable: Sequence[NodeState]) -> Iterator[Condition]:
@@ -79,3 +81,12 @@ def _tasks(views: ClusterViews, now: int) -> Iterator[Condition]:
     if stuck:
         cause = f"tasks have not started for five minutes: {listed(stuck)}"
         yield Condition(kind="tasks", severity=Severity.WARNING, cause=cause, remedy=STUCK_REMEDY)
+
+
+def _crash_loops(views: ClusterViews, now: int) -> Iterator[Condition]:
+    service_ids = {task.service_id for task in views.tasks if is_in_crash_loop(task, now)}
+    names = [service.name for service in views.services if service.id in service_ids]
+    if names:
+        cause = f"tasks keep ending soon after their start, so their restarts are delayed: {listed(names)}"
+        remedy = "`replay why SERVICE` says how they end. `docker service update --force SERVICE` ends the delay."
+        yield Condition(kind="tasks", subject="restarts", severity=Severity.WARNING, cause=cause, remedy=remedy)
