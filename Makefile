@@ -123,9 +123,11 @@ stack: setup tools
 stack-update: setup tools
 	$(BIN)/python -m tests.crash.stack_update
 
-# Three and five real managers under load: 50 leaders killed, 10 partitions and a full disk for each. Needs root.
+# Three and five real managers under load: 50 leaders killed, 10 partitions and a full disk for each. Then the faults
+# that take too long for the suite. Needs root.
 crash-swarm: setup
 	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
+	ISHMAEL_SWARM_FAULTS=all $(BIN)/python -m pytest tests/compat/test_swarm_recovery.py
 
 # Every operation, every point, each process that can die: about 5,000 deaths, 50 minutes on two processors. Updates
 # docs/reliability.md.

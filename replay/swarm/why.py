@@ -27,8 +27,10 @@ from replay.swarm.quorum import outages
 from replay.swarm.words import with_node_names
 from replay.to_plain import SECOND_NS
 from replay.why import Story
+from replay.world import living_at
 
 LATELY_MAX = 6
+TROUBLES_MAX = 5
 _FAILURES = node.PROBLEMS | {node.SILENT}
 NOTICED_NS = 20 * SECOND_NS
 """A swarm notices the loss of a node up to this much later, with the default heartbeat."""
@@ -97,14 +99,17 @@ class SwarmStories:
         listed = ", ".join(f"node {one.id} {_standing(one)}" for one in managers)
         working = sum(not (one.unreachable or one.is_silent) for one in managers)
         spare = max(0, working - (len(managers) // 2 + 1))
+        nodes: list[node.NodeState] = living_at(self.log, [node.DECIDER], self.log.head).living("node")
+        troubles = [trouble for trouble in map(_trouble, nodes) if trouble]
         return self.story(
             own,
-            text,
+            " ".join((text, *troubles[:TROUBLES_MAX])),
+            ("other nodes", f"{len(troubles) - TROUBLES_MAX} more are in trouble" if troubles[TROUBLES_MAX:] else ""),
             ("no leader", " ".join(leaderless)),
             ("managers", listed),
             ("margin", f"{spare} more of {len(managers)} managers may be lost"),
             ("origin", self.did(own[0], "created it")),
-            failure=failure,
+            failure=failure or bool(troubles),
         )
 
     def _election(self, led: Recorded) -> tuple[str, bool]:
@@ -238,6 +243,13 @@ class SwarmStories:
                 return f"The swarm was {words.sentence(recorded)}."
             case _:
                 return ""
+
+
+def _trouble(state: node.NodeState) -> str:
+    """Return a sentence on why a node does not do its work; "" if it does, or has left the swarm."""
+    if state.status is node.NodeStatus.DOWN and state.message != node.LEFT:
+        return f"node {state.id} is down: {state.message}."
+    return f"node {state.id} is unreachable as a manager: {state.unreachable}." if state.unreachable else ""
 
 
 def _with_person(recorded: Recorded) -> str:

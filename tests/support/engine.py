@@ -57,6 +57,8 @@ class Engine:
         self.exec_root = self.root / "exec" / owner
         self.covers: dict[str, Path] = {"/etc": etc} if etc is not None else {}
         """Replacements for folders or files of the host, which the engine sees from its next start on."""
+        self.hostname = ""
+        """The name of its host from its next start on; by default the machine's."""
         self.socket = self.root / "engine.sock"
         self.log = self.root / "engine.log"
         self.flags = flags
@@ -109,6 +111,9 @@ class Engine:
         for place, cover in self.covers.items():
             covered = f'mount --bind "$0" {place} && exec "$@"'
             command = ["unshare", "-m", "--propagation", "slave", "sh", "-c", covered, str(cover), *command]
+        if self.hostname:
+            rename = 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"'
+            command = ["unshare", "--uts", "sh", "-c", rename, self.hostname, *command]
         with self.log.open("ab") as log:
             return subprocess.Popen(
                 command, env=self.host_profile, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log

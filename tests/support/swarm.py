@@ -59,10 +59,7 @@ class Hosts:
         deaf = dict.fromkeys(side, others) | ({} if one_way else dict.fromkeys(others, side))
         with contextlib.ExitStack() as mend:
             for engine, senders in deaf.items():
-                rule = f"ip saddr {{ {', '.join(map(self.address, senders))} }} drop"
-                chain = f"chain input {{ type filter hook input priority -10; {rule}; }}"
-                engine.in_namespace("nft", f"table ip partition {{ {chain}; }}")
-                mend.callback(engine.in_namespace, "nft", "delete table ip partition")
+                mend.enter_context(dropping(engine, f"ip saddr {{ {', '.join(map(self.address, senders))} }}"))
             yield
 
     def _on_switch(self, *command: str) -> None:
@@ -98,6 +95,17 @@ class Hosts:
         raise AssertionError("there is no leader")
 
 
+@contextlib.contextmanager
+def dropping(engine: Engine, match: str) -> Iterator[None]:
+    """Drop the packets to a host that match an nftables expression."""
+    chain = f"chain input {{ type filter hook input priority -10; {match} drop; }}"
+    engine.in_namespace("nft", f"table ip partition {{ {chain}; }}")
+    try:
+        yield
+    finally:
+        engine.in_namespace("nft", "delete table ip partition")
+
+
 def nodes(engine: Engine) -> list[dict[str, Any]]:
     status, body = engine.request("GET", "/nodes")
     return json.loads(body) if status == 200 else []
@@ -108,11 +116,12 @@ def node_id(engine: Engine) -> str:
 
 
 @contextlib.contextmanager
-def running_hosts(count: int, *flags: str) -> Iterator[Hosts]:
-    """Start the engines, and yield them."""
+def running_hosts(count: int, *flags: str, named: bool = False) -> Iterator[Hosts]:
+    """Start the engines, and yield them. named: their hosts are called host1, host2 and so on."""
     hosts = Hosts(count, *flags)
     try:
-        for engine in hosts.engines:
+        for number, engine in enumerate(hosts.engines, 1):
+            engine.hostname = f"host{number}" if named else ""
             engine.start()
         yield hosts
     except BaseException:
