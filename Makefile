@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
-RUNNER := engine/drivers/linux/runtime/supervisor/runner
+RUNNER := engine/drivers/linux/supervisor/runner/runner
 PACKAGES := python3-venv busybox-static netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
 
 .PHONY: real-builds demo test serve check docs clean setup bench crash crash-matrix simulate simulate-raft simulate-swarm simulate-services simulate-trouble stack stack-update crash-swarm guest hunt
@@ -18,7 +18,7 @@ demo: setup
 test: setup tools check
 	$(BIN)/python -m pytest -n 3 --dist loadfile
 
-# The suite with the oldest libraries that pyproject.toml allows. To run a part: make test-lowest TESTS=tests/api.
+# The suite with the oldest libraries that pyproject.toml allows. To run a part: make test-lowest TESTS=tests/unit/api.
 LOWEST := .venv-lowest
 .PHONY: test-lowest
 test-lowest: setup tools
@@ -30,7 +30,7 @@ test-lowest: setup tools
 
 # The tests of the CLI, Compose and buildx with the `docker`, `docker-compose` and `docker-buildx` on PATH, in place of the
 # distribution's older ones. conda-forge has current ones: docker-cli, docker-compose and docker-buildx.
-CLIENT_TESTS := $(wildcard $(addprefix tests/compat/test_,build*.py cli*.py compose*.py hostile_builds.py))
+CLIENT_TESTS := tests/e2e/builder tests/e2e/api/test_compose.py $(wildcard tests/e2e/*/test_cli.py)
 .PHONY: test-newest-clients
 test-newest-clients: setup tools
 	ISHMAEL_CLIENTS_ON_PATH=1 $(BIN)/python -m pytest -n 3 --dist loadfile $(CLIENT_TESTS)
@@ -38,8 +38,7 @@ test-newest-clients: setup tools
 # The tests that need no root.
 .PHONY: quick
 quick: setup
-	$(BIN)/python -m pytest -m "not root" tests/aggregates tests/planning tests/oci tests/build tests/projections \
-	  tests/api tests/log tests/replay tests/raft tests/peers tests/http2 tests/fuzz tests/architecture
+	$(BIN)/python -m pytest -m "not root" tests/unit tests/fuzz tests/architecture
 
 # Long crash tests: 50 kills at random moments, 100 kills during transfers of images, 200 networks with 500 endpoints,
 # 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12. Then the kills again
@@ -47,14 +46,14 @@ quick: setup
 crash: setup tools
 	ISHMAEL_CRASHES=50 ISHMAEL_IMAGE_CRASHES=100 ISHMAEL_NETWORKS=200 ISHMAEL_CRASH_SAMPLE=6 \
 	  $(BIN)/python -m pytest tests/crash -s
-	ISHMAEL_FAULT_SEEDS=200 $(BIN)/python -m pytest tests/reactors/images/test_faulty_networks.py
+	ISHMAEL_FAULT_SEEDS=200 $(BIN)/python -m pytest tests/unit/operations/image/test_faulty_networks.py
 	ISHMAEL_RUNNER=off $(BIN)/python -m pytest tests/crash
 
 # All tests that start containers, as on a machine without a C compiler. `make test` does this only for the mark
 # both_ways. With ISHMAEL_CRASH_MATRIX=full, the crash matrix is complete.
 .PHONY: test-interpreter
 test-interpreter: setup tools
-	ISHMAEL_RUNNER=off $(BIN)/python -m pytest -n 3 --dist loadfile tests/linux tests/contracts tests/compat tests/crash
+	ISHMAEL_RUNNER=off $(BIN)/python -m pytest -n 3 --dist loadfile tests/linux tests/contracts tests/e2e tests/crash
 
 # Coverage-guided fuzzers for the readers of foreign input (tests/README.md). One of them: make fuzz FUZZERS=tar.
 FUZZERS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
@@ -76,15 +75,15 @@ test-programs: setup tools
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
 races: setup tools
-	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/compat/test_answers.py
+	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/e2e/api/test_response_consistency.py
 
 # A hostile process inspects every process that enters its container: 10,000 execs in each of the two ways and 1,000 with
 # runc, with health probes, copies and starts in between; then 1,000 in the guest.
 # The suite tries 40.
 HUNT ?= 10000
 hunt: setup tools
-	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/compat/test_hostile_watchers.py -s -k enters
-	ISHMAEL_WATCHED=1000 ENGINE_VM=$(ENGINE_VM) scripts/guest.sh "tests/compat/test_hostile_watchers.py -s -k list-native"
+	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/e2e/security/test_hostile_watchers.py -s -k enters
+	ISHMAEL_WATCHED=1000 ENGINE_VM=$(ENGINE_VM) scripts/guest.sh "tests/e2e/security/test_hostile_watchers.py -s -k list-native"
 
 # Whole engines in one process, by seed, on a simulated machine with faults. One takes a quarter of a second. Failed
 # seeds are printed, and `python -m tests.simulation SEED` repeats one.
@@ -95,10 +94,10 @@ simulate: setup
 	$(BIN)/python -m tests.simulation --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
 
 # Clusters of consensus cores in one process, by seed. One takes 30 ms of CPU time; `make test` runs 1,000. Failed seeds
-# are printed, and `python -m tests.raft.simulation SEED` repeats one.
+# are printed, and `python -m tests.unit.raft.simulation SEED` repeats one.
 simulate-raft: SEEDS = 100000
 simulate-raft: setup
-	$(BIN)/python -m tests.raft.simulation --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
+	$(BIN)/python -m tests.unit.raft.simulation --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
 
 # Swarms of whole engines in one process, by seed. One takes half a second; `make test` runs 50.
 simulate-swarm: SEEDS = 5000
@@ -127,7 +126,7 @@ stack-update: setup tools
 # that take too long for the suite. Needs root.
 crash-swarm: setup
 	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
-	ISHMAEL_SWARM_FAULTS=all $(BIN)/python -m pytest tests/compat/test_swarm_recovery.py
+	ISHMAEL_SWARM_FAULTS=all $(BIN)/python -m pytest tests/e2e/swarm/test_swarm_recovery.py
 
 # Every operation, every point, each process that can die: about 5,000 deaths, 50 minutes on two processors. Updates
 # docs/reliability.md.
@@ -139,21 +138,22 @@ crash-matrix: setup tools
 
 # Tests that need a host with cgroup v2 and systemd. ENGINE_VM is a program whose `run -- COMMAND` runs a command in
 # such a virtual machine, as root, with the current folder at the same path. It is not part of this project. To run
-# some of them: make guest GUEST_TESTS="tests/compat/test_macvlan.py tests/compat/test_quota.py".
+# some of them: make guest GUEST_TESTS="tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py".
 ENGINE_VM ?= engine-vm
-GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/compat/test_process_table.py \
-  tests/compat/test_two_ways.py tests/linux/runtime/test_devices_bpf.py \
-  tests/compat/test_systemd_scopes.py tests/compat/test_resources.py \
-  tests/contracts/test_runtime_lifecycle.py tests/compat/test_security_options.py::test_apparmor_confines \
-  tests/compat/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
-  tests/compat/test_macvlan.py tests/compat/test_quota.py tests/contracts/test_network_overlays.py \
-  tests/compat/test_encrypted_overlay.py \
-  tests/contracts/test_network_publishing.py::test_a_published_sctp_port_answers_another_host_and_a_sibling
+GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_process_table.py \
+  tests/e2e/container/test_fast_path_and_fallback.py tests/linux/supervisor/test_devices_bpf.py \
+  tests/e2e/container/test_systemd_scopes.py tests/e2e/container/test_resources.py \
+  tests/contracts/test_runtime_lifecycle.py tests/e2e/security/test_security_options.py::test_apparmor_confines \
+  tests/e2e/container/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
+  tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py tests/contracts/network/test_overlays.py \
+  tests/e2e/swarm/test_encrypted_overlay.py \
+  tests/contracts/network/test_publishing.py::test_a_published_sctp_port_answers_another_host_and_a_sibling
 guest: setup tools
 	ENGINE_VM=$(ENGINE_VM) scripts/guest.sh $(GUEST_TESTS)
 
 check: setup
-	$(BIN)/ruff check engine replay tests scripts
+	$(BIN)/ruff check engine replay tests scripts benchmarks
+	$(BIN)/ruff format --check --quiet engine replay tests scripts benchmarks
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 

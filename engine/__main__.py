@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from engine.daemon.command import main
+from engine.cli.main import main
 
 __all__ = ["main"]
 

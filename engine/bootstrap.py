@@ -1,7 +1,7 @@
 """The composition root: the only module that names concrete drivers.
 
 Owns the choice of drivers, and the order in which roots, sockets and the engine are opened. daemon/engine.py builds an
-engine from the drivers, daemon/process.py handles signals, and daemon/host_reading.py reads the host.
+engine from the drivers, daemon/process.py handles signals, and daemon/host_facts.py reads the host.
 """
 
 from __future__ import annotations
@@ -21,48 +21,53 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.container.rules import check_cgroup_parent
-from engine.aggregates.decider import Rejected
+from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
-from engine.aggregates.values.id_map import IdMap
-from engine.aggregates.values.selinux import SecurityLabels
 from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.api.http.tls import TlsTerminator
 from engine.api.http.versions import ENGINE_VERSION
-from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import SystemClock
+from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config import proxies, rootless
 from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split_host
 from engine.daemon import memory, process, roots, systemd
 from engine.daemon.engine import Engine
-from engine.daemon.host_reading import read_host_profile
+from engine.daemon.host_facts import read_host_profile
 from engine.daemon.listeners import check_exposure, close_listeners, metrics_listeners, open_listeners
 from engine.daemon.stalls import StallReporter
 from engine.daemon.start_errors import explained
-from engine.drivers.linux import apparmor, requirements, user_namespaces
-from engine.drivers.linux.devices import LinuxHostDevices
-from engine.drivers.linux.git import LinuxRepositories
-from engine.drivers.linux.host import LinuxHost
-from engine.drivers.linux.inotify import watches
-from engine.drivers.linux.logs.reading import FileLogs
-from engine.drivers.linux.logs.table import LOG_DRIVERS
-from engine.drivers.linux.mounts import LinuxMountInspector
+from engine.drivers.interfaces.drivers import Drivers
+from engine.drivers.interfaces.host import HostFacts
+from engine.drivers.interfaces.network_plugins import NetworkPlugins
+from engine.drivers.interfaces.nri import NriPlugins
+from engine.drivers.interfaces.runtime import Checkpoints
+from engine.drivers.interfaces.storage import ContainerFolders
+from engine.drivers.linux.host import apparmor, requirements, user_namespaces
+from engine.drivers.linux.host.devices import LinuxHostDevices
+from engine.drivers.linux.host.facts import LinuxHost
+from engine.drivers.linux.host.inotify import watches
+from engine.drivers.linux.host.mounts import LinuxMountInspector
+from engine.drivers.linux.host.process_table import ProcessTable
+from engine.drivers.linux.host.selinux import usual_labels
+from engine.drivers.linux.logging.reading import FileLogs
+from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.network.driver import LinuxNetworking
-from engine.drivers.linux.network.ruleset import Policy
+from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork
-from engine.drivers.linux.process_table import ProcessTable
 from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts as CgroupFacts
 from engine.drivers.linux.runtime.host import discover
 from engine.drivers.linux.runtime.meter import LinuxMeter
 from engine.drivers.linux.runtime.users import LinuxIdentities
-from engine.drivers.linux.selinux import usual_labels
 from engine.drivers.linux.storage import quota
+from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
 from engine.drivers.linux.storage.driver_choice import OVERLAY, storage_driver
-from engine.drivers.linux.storage.folders import LinuxContainerFolders
+from engine.drivers.linux.storage.git import LinuxRepositories
 from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
@@ -71,19 +76,14 @@ from engine.drivers.linux.volume.table import VOLUME_DRIVERS
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.networks import RemoteNetworks
 from engine.drivers.plugins.nri import HostNriPlugins
-from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.host import HostFacts
-from engine.drivers.ports.network_plugins import NetworkPlugins
-from engine.drivers.ports.nri import NriPlugins
-from engine.drivers.ports.runtime import Checkpoints
-from engine.drivers.ports.storage import ContainerFolders
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
-from engine.reactors.host_profile import HostProfile
+from engine.errors import Rejected
+from engine.operations.host_profile import HostProfile
 
 if TYPE_CHECKING:
-    from engine.drivers.ports.swarm import SwarmDrivers
+    from engine.drivers.interfaces.swarm import SwarmDrivers
 
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
@@ -359,9 +359,9 @@ def _checkpoints(runtime: LinuxRuntime, folders: ContainerFolders, config: Daemo
 def _swarm_drivers(
     config: DaemonConfig, networking: LinuxNetworking, plugins: HostPlugins, id_map: IdMap | None
 ) -> SwarmDrivers:
-    from engine.drivers.linux.memory_files import LinuxMemoryFiles
+    from engine.drivers.interfaces.swarm import SwarmDrivers
     from engine.drivers.linux.volume.csi import CsiStorage
-    from engine.drivers.ports.swarm import SwarmDrivers
+    from engine.drivers.linux.volume.memory_files import LinuxMemoryFiles
 
     return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, id_map), CsiStorage(plugins))
 

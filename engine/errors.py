@@ -1,8 +1,7 @@
-"""Errors of the system and of remote hosts.
+"""The engine's errors.
 
-There are three kinds of errors. `Rejected` (aggregates/decider.py): a rule refused a command, before anything happened.
-`PortError`: the kernel, the disk or a remote host refused during an effect. Anything else is a bug: the task fails, and
-the log stays consistent.
+There are three kinds. `Rejected`: a rule refused a command before anything happened. `PortError`: the kernel, the disk
+or a remote host refused during an effect. Anything else is a bug: the task fails, and the log stays consistent.
 """
 
 from __future__ import annotations
@@ -10,6 +9,29 @@ from __future__ import annotations
 import contextlib
 import enum
 from collections.abc import Iterator
+
+
+class Reason(enum.Enum):
+    """Why a rule refused a command. `engine/api/http/errors.py` maps each reason to Docker's status code."""
+
+    INVALID = "invalid"  # 400
+    UNAUTHORIZED = "unauthorized"  # 401
+    FORBIDDEN = "forbidden"  # 403
+    NOT_FOUND = "not found"  # 404
+    CONFLICT = "conflict"  # 409
+    NOT_MODIFIED = "not modified"  # 304
+    NOT_IMPLEMENTED = "not implemented"  # 501
+    UNAVAILABLE = "unavailable"  # 503
+    SYSTEM = "system"  # 500
+
+
+class Rejected(Exception):  # noqa: N818 - "Rejected" is the word of the architecture
+    """A rule refused the command. Nothing was appended. The client receives the message, which is in Docker's words."""
+
+    def __init__(self, reason: Reason, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.message = message
 
 
 class Fault(enum.Enum):

@@ -12,7 +12,7 @@ import json
 import logging
 from typing import Any
 
-from engine.aggregates.values import regexp
+from engine.gocompat import regexp
 
 _SECRET_KEY = regexp.compile(r"(?i)token|secret|passw|credential|api.?key")
 _USER_PART = regexp.compile(r'(?:(?P<scheme>\w[\w+.-]*://)\S*|^(?:[^\s\[{"]\S*)?)@')

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 
-from replay.cli import main as _main
+from replay.cli.main import main as _main
 
 YOUNG_OBJECTS = 100_000
 

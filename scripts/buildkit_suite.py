@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from tests.support.images import TestImage, add, busybox_layer, image_of
-from tests.support.registry import running_registry, tool
+from tests.support.servers.registry import running_registry, tool
 
 IMAGES = (
     "library/busybox:latest library/busybox:stable library/busybox:stable-musl library/alpine:latest "

@@ -33,8 +33,8 @@ sys.path.insert(0, str(ROOT))
 
 from tests.support.engine import Engine  # noqa: E402 # the repository's root has to be on the path first
 from tests.support.images import TestImage, busybox_layer, image_of, layer_of  # noqa: E402
-from tests.support.neighbour_host import standing_in  # noqa: E402
-from tests.support.registry import running_registry  # noqa: E402
+from tests.support.network.neighbour_host import standing_in  # noqa: E402
+from tests.support.servers.registry import running_registry  # noqa: E402
 
 LIBRARIES = ROOT / ".tools" / "docker-py-suite"
 IMAGES = ("alpine:3.10", "alpine:latest", "busybox:latest", "busybox:buildroot-2014.02")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # guest.sh TEST...: runs each test file (or test) in a new virtual machine with $ENGINE_VM (see the Makefile). Options
-# of pytest may follow: guest.sh "tests/compat/test_macvlan.py -k ipvlan". GUEST_TIMEOUT_S applies to each.
+# of pytest may follow: guest.sh "tests/e2e/network/test_macvlan.py -k ipvlan". GUEST_TIMEOUT_S applies to each.
 #
 # The virtual machine gets the project as one archive and unpacks it at the same path. Through a shared folder,
 # importing the engine's many small files would take an emulated machine minutes each time.

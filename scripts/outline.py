@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import MagicMock
 
-from engine.api.front import create_app
+from engine.api.app import create_app
 from engine.api.http.app import EngineApp
 from engine.config.daemon import DaemonConfig
 

@@ -14,11 +14,11 @@ import threading
 import time
 from pathlib import Path
 
-from tests.compat.test_build import write
+from tests.e2e.builder.test_classic import write
 from tests.support.audit import TRASH, settled_without_leaks
-from tests.support.buildx import install_buildx
+from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
-from tests.support.neighbour_host import standing_in
+from tests.support.network.neighbour_host import standing_in
 
 SERVER = "http://127.0.0.1:8000"
 FETCH = """

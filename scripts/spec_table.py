@@ -1,6 +1,6 @@
 """Extracts the parts of an Engine API specification that generated tests need, without its descriptions.
 
-    scripts/spec_table.py engine-api-v1.53.yaml > tests/api/operations-v1.53.json
+    scripts/spec_table.py engine-api-v1.53.yaml > tests/unit/api/operations-v1.53.json
 
 Prints one operation per line (parameters, documented statuses, body), then one definition per line (only types and
 fields). Managed plugins are left out.

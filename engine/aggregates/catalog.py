@@ -1,4 +1,4 @@
-"""All aggregates: a tuple of deciders for a node's own log. cluster_catalog.py has the one for a cluster's.
+"""All aggregates: a tuple of deciders for a node's own log. swarm/catalog.py has the one for a cluster's.
 
 A decider is the key to the states of its streams: `state(CONTAINER, id)` is a `ContainerState`.
 """
@@ -7,37 +7,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import (
-    build,
-    build_cache,
-    cluster,
-    conditions,
-    config,
-    content,
-    cursor,
-    daemon,
-    drift,
-    grants,
-    image,
-    membership,
-    names,
-    network,
-    node,
-    plugin,
-    ports,
-    prune,
-    refusal,
-    secret,
-    segment,
-    transfer,
-    volume,
-)
-from engine.aggregates import exec as exec_
+from engine.aggregates import plugin, volume
+from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
+from engine.aggregates.container import exec as exec_
 from engine.aggregates.decider import Decider
+from engine.aggregates.image import content, image, transfer
+from engine.aggregates.network import grants, network, ports
+from engine.aggregates.swarm import cluster, config, membership, node, secret
+from engine.aggregates.system import conditions, cursor, daemon, drift, names, prune, refusal, segment
 
 BUILD = build.DECIDER
-BUILD_CACHE = build_cache.DECIDER
+BUILD_CACHE = cache.DECIDER
 CLUSTER = cluster.DECIDER
 CONFIG = config.DECIDER
 CONTAINER = container.DECIDER

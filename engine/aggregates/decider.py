@@ -4,8 +4,8 @@ Owns: the `Decider` record, the base classes of commands and events, and the err
 Does not know: storage, clocks, drivers, HTTP, or how ids are generated.
 
 A decider is `decide(state, command) -> events` and `evolve(state, event) -> state`. Both are plain functions without
-I/O; time, ids and randomness come in as fields of the command. The application (engine/eventlog/application.py) loads
-the folded state of a stream, calls `decide`, and appends the returned events.
+I/O; time, ids and randomness come in as fields of the command. The application (engine/eventlog/write/application.py)
+loads the folded state of a stream, calls `decide`, and appends the returned events.
 """
 
 from __future__ import annotations
@@ -49,29 +49,6 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         """The id part of this command's stream (`container:<key>`)."""
         raise NotImplementedError
-
-
-class Reason(enum.Enum):
-    """Why a rule refused a command. `engine/api/http/errors.py` maps each reason to Docker's status code."""
-
-    INVALID = "invalid"  # 400
-    UNAUTHORIZED = "unauthorized"  # 401
-    FORBIDDEN = "forbidden"  # 403
-    NOT_FOUND = "not found"  # 404
-    CONFLICT = "conflict"  # 409
-    NOT_MODIFIED = "not modified"  # 304
-    NOT_IMPLEMENTED = "not implemented"  # 501
-    UNAVAILABLE = "unavailable"  # 503
-    SYSTEM = "system"  # 500
-
-
-class Rejected(Exception):  # noqa: N818 - "Rejected" is the word of the architecture
-    """A rule refused the command. Nothing was appended. The client receives the message, which is in Docker's words."""
-
-    def __init__(self, reason: Reason, message: str) -> None:
-        super().__init__(message)
-        self.reason = reason
-        self.message = message
 
 
 class Decider(msgspec.Struct, Generic[S], frozen=True, kw_only=True):

@@ -12,10 +12,11 @@ from typing import ClassVar, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
-from engine.aggregates.values.descriptor import Descriptor
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.plugins import PluginConfig
-from engine.aggregates.values.sealed import EncryptedValue
+from engine.errors import Reason, Rejected
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):

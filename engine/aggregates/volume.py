@@ -12,10 +12,11 @@ from typing import ClassVar, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Command, Decider, Event, Reason, Rejected
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ContainerID, VolumeName
-from engine.aggregates.values.sealed import Decrypt, EncryptedValue
-from engine.aggregates.values.volume_secrets import VolumeSecrets
+from engine.aggregates.values.volume.secrets import VolumeSecrets
+from engine.errors import Reason, Rejected
 
 NAME_BYTES_MAX = 255
 """The limit of a directory's name. For longer names mkdir fails, and Docker answers 500."""
@@ -123,7 +124,7 @@ TRANSITIONS: dict[tuple[VolumeStatus, type[Event]], tuple[VolumeStatus, str]] = 
 class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a removed volume is ABSENT again, so the name can be reused. options: as the user gave them.
     mount_options: what they are to the driver local, of a volume of another driver. secrets: both of them in full, if
-    they have placeholders (values/volume_secrets.py)."""
+    they have placeholders (volume/secrets.py)."""
 
     name: VolumeName
     status: VolumeStatus = VolumeStatus.ABSENT

@@ -13,54 +13,54 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import trio
 
-from engine.aggregates.cluster import ClusterState
+from engine.aggregates.container.exec import ExecState
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
-from engine.aggregates.exec import ExecState
-from engine.aggregates.image import ImageState
-from engine.aggregates.node import NodeState
+from engine.aggregates.image.image import ImageState
 from engine.aggregates.plugin import PluginState
-from engine.aggregates.values.cluster import ClusterSpec, NodeID, NodeSpec
-from engine.aggregates.values.commit import CommitRequest
+from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.values.condition import Condition
-from engine.aggregates.values.config import ContainerConfig, EndpointConfig, HostConfig
+from engine.aggregates.values.container.config import ContainerConfig, EndpointConfig, HostConfig
+from engine.aggregates.values.container.health import Health
 from engine.aggregates.values.drift import Outcome
-from engine.aggregates.values.health import Health
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, Digest, ImageID
-from engine.aggregates.values.manifest import ImageConfig
-from engine.aggregates.values.platform import Platform
+from engine.aggregates.values.image.commit import CommitRequest
+from engine.aggregates.values.image.manifest import ImageConfig
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import Reference
 from engine.aggregates.values.plugins import PluginConfig, Privilege
-from engine.aggregates.values.reference import Reference
-from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, NodeSpec
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
 from engine.clock import Clock
 from engine.config.daemon import DaemonConfig, NriConfig
-from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.host import Host
-from engine.drivers.ports.logs import LogEntry, LogQuery
-from engine.drivers.ports.registry import Credentials
+from engine.drivers.interfaces.drivers import Drivers
+from engine.drivers.interfaces.host import Host
+from engine.drivers.interfaces.logs import LogEntry, LogQuery
+from engine.drivers.interfaces.registry import Credentials
 from engine.entropy import Entropy
 from engine.eventlog.archive.store import Archive
 from engine.eventlog.vault import Vault
-from engine.http2.connection import ByteStream, Stream
-from engine.planning.build_requests import ArchiveBuild
-from engine.planning.cache_policy import Prune, Record
-from engine.planning.image_requests import ImportRequest, LoadRequest, PullRequest, PushRequest
-from engine.planning.plugin_requests import PluginPull
-from engine.planning.swarm import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
+from engine.planning.builder.cache_policy import Prune, Record
+from engine.planning.builder.requests import ArchiveBuild
+from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
+from engine.planning.plugin import PluginPull
+from engine.planning.swarm.membership import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
 from engine.planning.transactions import EphemeralRange
 from engine.projections.views import Views
+from engine.rpc.http2 import ByteStream, Stream
 
 if TYPE_CHECKING:  # loaded only by a manager
-    from engine.projections.cluster import ClusterViews
+    from engine.projections.swarm.views import ClusterViews
 
 S = TypeVar("S")
 
 
 class ExecPreparation(Protocol):
-    """Prepares an exec before it is started (engine/reactors/containers/exec.py)."""
+    """Prepares an exec before it is started (engine/reactors/container/exec.py)."""
 
     def prepared(self, state: ExecState) -> AbstractAsyncContextManager[None]:
         """Wraps the start of an attached exec. state: the exec after the start was requested."""
@@ -68,7 +68,7 @@ class ExecPreparation(Protocol):
 
 
 class RemovalDelay(Protocol):
-    """Ends the delay of an automatic removal (engine/reactors/containers/removal_delay.py)."""
+    """Ends the delay of an automatic removal (engine/reactors/container/removal_delay.py)."""
 
     def skip(self, container_id: ContainerID) -> None: ...
 
@@ -85,7 +85,7 @@ class NoPreparation:
 
 
 class Application(Protocol):
-    """The log's writer (engine/eventlog/application.py)."""
+    """The log's writer (engine/eventlog/write/application.py)."""
 
     @property
     def position(self) -> int: ...
@@ -117,8 +117,8 @@ EmitMessage = Callable[[object], Awaitable[None]]
 
 
 class ImageService(Protocol):
-    """Adds, exports and names images (engine/reactors/images). Each call runs in the request's task and is cancelled if
-    the client disconnects. Messages are Docker's progress messages."""
+    """Adds, exports and names images (engine/operations/image). Each call runs in the request's task and is cancelled
+    if the client disconnects. Messages are Docker's progress messages."""
 
     async def config_of(self, image: ImageState) -> ImageConfig:
         """Return the image's configuration blob, from which containers inherit."""
@@ -184,7 +184,7 @@ class Builder(Protocol):
 
 
 class BuildService(Protocol):
-    """Builds images (engine/reactors/build). A build is cancelled if its client disconnects."""
+    """Builds images (engine/builder). A build is cancelled if its client disconnects."""
 
     async def build_archive(
         self, request: ArchiveBuild, context: AsyncIterator[bytes], emit: EmitMessage, cause: Cause
@@ -225,7 +225,7 @@ PluginLogs = Callable[[ContainerState, LogQuery], Awaitable[AsyncGenerator[list[
 
 
 class ManagedPlugins(Protocol):
-    """The verbs of `docker plugin` (engine/reactors/plugins/service.py). word: a name or an id."""
+    """The verbs of `docker plugin` (engine/operations/plugin/manager.py). word: a name or an id."""
 
     def all(self) -> Sequence[PluginState]: ...
 
@@ -267,7 +267,7 @@ class VolumeMounts(Protocol):
 
 
 class SwarmManager(Protocol):
-    """A manager's side of its cluster (engine/reactors/cluster/manager.py)."""
+    """A manager's side of its cluster (engine/reactors/swarm/manager/manager.py)."""
 
     node_id: NodeID
     views: ClusterViews
@@ -313,7 +313,7 @@ class SwarmManager(Protocol):
 
 
 class SwarmSettings(Protocol):
-    """What users change of a cluster (engine/reactors/cluster/settings.py). Verbs raise Rejected."""
+    """What users change of a cluster (engine/reactors/swarm/manager/settings.py). Verbs raise Rejected."""
 
     def unlock_key(self) -> str:
         """`SWMKEY-1-...`; "" while managers are not locked."""
@@ -329,7 +329,7 @@ class SwarmSettings(Protocol):
 
 
 class SwarmGuests(Protocol):
-    """Plain containers on the cluster's networks (engine/reactors/services/guests.py)."""
+    """Plain containers on the cluster's networks (engine/reactors/swarm/agent/attachments.py)."""
 
     def attaching(
         self, container_id: str, network: str, config: EndpointConfig
@@ -337,7 +337,8 @@ class SwarmGuests(Protocol):
 
 
 class Swarm(Protocol):
-    """This node's part in a cluster (engine/reactors/cluster/service.py). Verbs raise Rejected in Docker's words."""
+    """This node's part in a cluster (engine/reactors/swarm/node/membership.py). Verbs raise Rejected in Docker's
+    words."""
 
     @property
     def status(self) -> SwarmStatus: ...

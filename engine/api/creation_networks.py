@@ -12,18 +12,18 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import (
+from engine.aggregates.values.container.config import (
     ContainerConfig,
     EndpointConfig,
     HostConfig,
     NetworkingConfig,
     PortBinding,
 )
-from engine.aggregates.values.endpoint_options import SYSCTLS
-from engine.aggregates.values.subnet import parse_mac_address
-from engine.aggregates.values.sysctls import dotted
+from engine.aggregates.values.container.sysctls import dotted
+from engine.aggregates.values.network.endpoint_options import SYSCTLS
+from engine.aggregates.values.network.subnet import parse_mac_address
 from engine.api.http.versions import ApiVersion
+from engine.errors import Reason, Rejected
 
 Endpoints = Mapping[str, EndpointConfig]
 DEFAULT = "default"

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import patterns, regexp
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp, regexp_limits
 
 VALUES_MAX = 1024
 """Of one request. Each value is compared with each object, on the event loop."""
@@ -31,10 +31,10 @@ class NameMatcher:
     def __init__(self, values: Sequence[str]) -> None:
         self._words = [value for value in values if _PLAIN.fullmatch(value)]
         sources = [value for value in values if not _PLAIN.fullmatch(value)]
-        self._budget = patterns.SearchBudget()
+        self._budget = regexp_limits.SearchBudget()
         with _as_invalid_name():
             # Invalid expressions match nothing, as in moby.
-            self._patterns = patterns.all_compiled(sources, skip_invalid=True).values()
+            self._patterns = regexp_limits.all_compiled(sources, skip_invalid=True).values()
 
     def matches(self, name: str) -> bool:
         """Return whether any of the values matches a part of the name."""

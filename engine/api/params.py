@@ -13,12 +13,13 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.values import regexp
-from engine.api import filters, timestamps
+from engine.aggregates.decider import Cause
+from engine.api import filters
 from engine.api.http.peer import Peer
 from engine.api.http.request import EngineRequest
-from engine.drivers.ports.registry import Credentials
+from engine.drivers.interfaces.registry import Credentials
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp, timestamps
 
 _FALSE_WORDS = frozenset({"", "0", "no", "false", "none"})
 

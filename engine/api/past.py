@@ -15,16 +15,15 @@ import msgspec
 import trio
 from quart import Response
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import regexp
-from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.request import EngineRequest
 from engine.api.params import Query
-from engine.api.timestamps import timestamp_ns
-from engine.errors import Fault, PortError
-from engine.eventlog.past import views_at
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.eventlog.derived.past import views_at
+from engine.gocompat import regexp
+from engine.gocompat.timestamps import timestamp_ns
 
 PARAMETER = "at"
 PATHS = regexp.compile(

@@ -18,11 +18,11 @@ from typing import Annotated
 import msgspec
 
 from engine.aggregates.container.log_options import DRIVERS, check_log_options
-from engine.aggregates.decider import Rejected
-from engine.aggregates.values import go_values, regexp
-from engine.aggregates.values.config import LogConfig, Ulimit
+from engine.aggregates.values.container.config import LogConfig, Ulimit
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
+from engine.errors import Rejected
+from engine.gocompat import regexp, strconv
 from engine.printable import without_password
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
@@ -416,6 +416,6 @@ def _is_address(text: str) -> bool:
 def size_bytes(text: str) -> int:
     """Parse `64M`, `1.5g`, `1048576` in binary units. Raises ConfigError."""
     try:
-        return go_values.binary_bytes(text)
+        return strconv.binary_bytes(text)
     except ValueError as error:
         raise ConfigError(str(error)) from error

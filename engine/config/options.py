@@ -18,8 +18,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.values import regexp
-from engine.aggregates.values.config import Ulimit
+from engine.aggregates.values.container.config import Ulimit
 from engine.api.http import versions
 from engine.config import authorization, builder, rootless
 from engine.config.daemon import (
@@ -35,6 +34,7 @@ from engine.config.daemon import (
     split_host,
     validate,
 )
+from engine.gocompat import regexp
 from engine.printable import is_secret, without_password
 
 HIDDEN = "xxxxx"

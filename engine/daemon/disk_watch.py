@@ -9,8 +9,8 @@ from pathlib import Path
 
 import trio
 
-from engine.aggregates.daemon import DiskUser, ReportDiskFilled
 from engine.aggregates.decider import Cause
+from engine.aggregates.system.daemon import DiskUser, ReportDiskFilled
 from engine.api.context import ApiContext
 from engine.errors import PortError
 from engine.eventlog.disk_space import keep_reserve

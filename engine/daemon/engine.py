@@ -20,55 +20,55 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.aggregates.daemon import ReportReloaded
 from engine.aggregates.decider import Cause
-from engine.aggregates.values.cluster import NodeDescription
+from engine.aggregates.system.daemon import ReportReloaded
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.swarm.cluster import NodeDescription
+from engine.api.app import authorization, create_app
 from engine.api.context import ApiContext
-from engine.api.front import authorization, create_app
 from engine.api.http.app import EngineApp
 from engine.api.http.versions import ENGINE_VERSION
 from engine.api.operations.create_container import NewContainer, erased_on_failure
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
-from engine.bulkhead import Bulkhead, run_forever
 from engine.clock import Clock
+from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
-from engine.daemon.chronicle import Chronicle
+from engine.daemon.daemon_events import Chronicle
 from engine.daemon.disk_watch import watch_disk
 from engine.daemon.nri import NriService
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
-from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.plugins import LOG, NETWORK, VOLUME
+from engine.drivers.interfaces.drivers import Drivers
+from engine.drivers.interfaces.plugins import LOG, NETWORK, VOLUME
 from engine.entropy import Entropy
 from engine.errors import LogDamaged
-from engine.eventlog.application import Application
 from engine.eventlog.archive.keeper import Keeper, Policy
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.salvage import ReadOnlyLog, salvage
 from engine.eventlog.vault import Vault
+from engine.eventlog.write.application import Application
 from engine.monitoring.service import start_tracing, start_webhooks
-from engine.planning.containers import Request
-from engine.planning.swarm import AddressWishes
+from engine.operations.container.networking.joins import spec_of
+from engine.operations.context import ReactorContext
+from engine.operations.host_profile import HostProfile
+from engine.planning.container.create import Request
+from engine.planning.swarm.membership import AddressWishes
 from engine.projections.containers import Containers
-from engine.projections.events_feed import EventsFeed
+from engine.projections.events.feed import EventsFeed
+from engine.projections.events.store import FeedStore
 from engine.projections.execs import Execs
-from engine.projections.feed_store import FeedStore
 from engine.projections.images import Images
 from engine.projections.networks import Networks
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes
-from engine.reactors.base import ReactorContext
 from engine.reactors.conditions import checks
 from engine.reactors.conditions.monitor import ConditionMonitor
 from engine.reactors.conditions.swarm import swarm_conditions
-from engine.reactors.containers.network_joins import spec_of
-from engine.reactors.containers.reactor import SURVIVORS_S
-from engine.reactors.containers.shutdown import stop_containers
-from engine.reactors.host_profile import HostProfile
+from engine.reactors.container.reactor import SURVIVORS_S
+from engine.reactors.container.shutdown import stop_containers
 
 logger = logging.getLogger("ishmael")
 BOOT_S_MAX = 10.0

@@ -8,12 +8,12 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.api.context import ApiContext
-from engine.api.shapes.containers import status_of
+from engine.api.serializers.containers import status_of
 from engine.config.daemon import NriConfig
 from engine.daemon.listeners import close_listeners, open_listeners
-from engine.drivers.ports.nri import NriContainer, NriPlugins
+from engine.drivers.interfaces.nri import NriContainer, NriPlugins
 from engine.eventlog.vault import open_strings
 
 

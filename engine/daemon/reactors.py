@@ -12,24 +12,24 @@ from typing import Protocol
 
 import trio
 
-from engine.aggregates.values.cluster import NodeDescription
+from engine.aggregates.values.swarm.cluster import NodeDescription
+from engine.builder.loader import Builder
 from engine.config.daemon import DaemonConfig
-from engine.drivers.ports.drift import Inspector
-from engine.drivers.ports.runtime import Exit
-from engine.reactors.base import ReactorContext
-from engine.reactors.build.standby import Builder
-from engine.reactors.cluster.service import SwarmService
-from engine.reactors.cluster.task_support import ContainerMaker, TaskSupport
-from engine.reactors.containers.network import ContainerNetwork
-from engine.reactors.containers.service import ContainerService
-from engine.reactors.containers.volume_mounts import VolumeMounts
-from engine.reactors.images.service import Images
-from engine.reactors.networks.service import NetworkService
-from engine.reactors.plugins.service import PluginService
+from engine.drivers.interfaces.drift import Inspector
+from engine.drivers.interfaces.runtime import Exit
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.container.volume_mounts import VolumeMounts
+from engine.operations.context import ReactorContext
+from engine.operations.image.facade import Images
+from engine.operations.plugin.manager import PluginService
+from engine.reactors.container.group import ContainerService
+from engine.reactors.network.group import NetworkService
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
-from engine.reactors.volumes import VolumeReactor
+from engine.reactors.swarm.agent.task_support import ContainerMaker, TaskSupport
+from engine.reactors.swarm.node.membership import SwarmService
+from engine.reactors.volume import VolumeReactor
 
 
 class Reactor(Protocol):

@@ -16,9 +16,9 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from engine.aggregates.values import regexp
 from engine.config.daemon import ConfigError
 from engine.entropy import Entropy
+from engine.gocompat import regexp
 
 DATA_ROOT_MODE = 0o710
 """With userns-remap, the group is that of the containers' root, which must be able to reach the volumes."""

@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from engine.aggregates.decider import Rejected
 from engine.config.daemon import ConfigError
-from engine.errors import PortError
+from engine.errors import PortError, Rejected
 
 _KNOWN = (ConfigError, PortError, Rejected, OSError)
 

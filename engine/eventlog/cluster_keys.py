@@ -22,7 +22,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
 

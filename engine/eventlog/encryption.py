@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from engine.aggregates.values.sealed import EncryptedValue
+from engine.aggregates.values.encrypted import EncryptedValue
 
 KEY_BYTES, NONCE_BYTES = 32, 12
 

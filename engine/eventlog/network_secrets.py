@@ -6,9 +6,9 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER, NETWORK
-from engine.aggregates.network import NetworkSettings
-from engine.aggregates.values.endpoints import NetworkAttachment
-from engine.aggregates.values.network_secrets import masked
+from engine.aggregates.network.network import NetworkSettings
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.network.secrets import masked
 from engine.entropy import Entropy
 from engine.eventlog.vault import Vault
 

@@ -12,14 +12,15 @@ every state.
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from typing import Any, TypeVar, cast
 
 import trio
 
 from engine.aggregates.decider import Decider, Recorded
-from engine.eventlog.folds import Fold
+from engine.eventlog.derived.folds import Fold
 
 S = TypeVar("S")
 RING_EVENTS = 2048
@@ -185,3 +186,10 @@ def position_before(read: Callable[[int, int], Sequence[Recorded]], head: int, t
         else:
             high = middle - 1
     return low
+
+
+async def log_grows(pump: Pump, after: int, *topics: str) -> None:
+    """Return when the log has an event after a position. topics: see `Pump.subscribe`."""
+    if topics or pump.position <= after:
+        async with contextlib.aclosing(cast("AsyncGenerator[Recorded]", pump.subscribe(after, *topics))) as events:
+            await anext(events)

@@ -23,11 +23,11 @@ from engine.errors import Fault, PortError
 from engine.eventlog import chain
 from engine.eventlog.archive.segment import Commit, Row, SegmentError, leaf_of
 from engine.eventlog.archive.store import FOLDER, Archive
-from engine.eventlog.checkpoints import LiveStreams
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
-from engine.eventlog.folds import Fold, key_of, kind_of
+from engine.eventlog.derived.folds import Fold, key_of, kind_of
+from engine.eventlog.derived.snapshots import LiveStreams
 from engine.eventlog.pump import Pump, position_before
-from engine.eventlog.writer import Commits
+from engine.eventlog.write.writer import Commits
 from engine.projections.base import Projection
 
 S = TypeVar("S")

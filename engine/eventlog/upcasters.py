@@ -2,7 +2,8 @@
 next version.
 
 An entry `("container.started", 1): f` converts the dict of version 1 to that of version 2. The codec applies as many as
-it needs. An entry stays as long as logs with that version may exist, and has a stored sample under tests/log/samples.
+it needs. An entry stays as long as logs with that version may exist, and has a stored sample under
+tests/unit/eventlog/samples.
 """
 
 from __future__ import annotations

@@ -20,8 +20,8 @@ import msgspec
 import trio
 from cryptography.exceptions import InvalidTag
 
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.sealed import EncryptedValue
 from engine.entropy import Entropy
 from engine.errors import Fault, PortError
 from engine.eventlog.disk_space import require_room

@@ -14,18 +14,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from quart import Response
 
-from engine.aggregates.build import BuildCancelled, BuildFailed, BuildStarted
+from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildStarted
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
-from engine.aggregates.values.health import HealthStatus
+from engine.aggregates.values.container.health import HealthStatus
 from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.request import current_request
 from engine.api.http.versions import ENGINE_VERSION
-from engine.api.routes.diagnosis import health
-from engine.api.routes.system import count_containers
-from engine.reactors.base import ReactorContext, follow_log
-from engine.reactors.containers.health import HealthReactor
+from engine.api.routes.system.diagnosis import health
+from engine.api.routes.system.info import count_containers
+from engine.operations.context import ReactorContext, follow_log
+from engine.reactors.container.health import HealthReactor
 
 COMMIT_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
 _BUILD_FAILURES = {

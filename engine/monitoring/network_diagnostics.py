@@ -14,12 +14,12 @@ import msgspec
 from google.protobuf.json_format import MessageToDict
 from quart import Response
 
-from engine.aggregates.values.cluster import NodeID
+from engine.aggregates.values.swarm.cluster import NodeID
 from engine.api.http.app import EngineApp
 from engine.api.http.request import request
 from engine.api.http.responses import JSON
 from engine.monitoring.network_tables import ENDPOINTS, Entry, node_addresses, tables_of
-from engine.planning.services.items import Assigned
+from engine.planning.swarm.assignment.items import Assigned
 from engine.rpc.messages import encode
 
 WRITING = ("join", "joinnetwork", "leavenetwork", "createentry", "updateentry", "deleteentry")

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from engine.aggregates.swarm_network import SwarmNetworkState
-from engine.aggregates.values.cluster import NodeID
-from engine.aggregates.values.subnet import mac_address, overlap
-from engine.planning.services.items import Assigned, BackendsItem, NetworkItem
+from engine.aggregates.swarm.network import SwarmNetworkState
+from engine.aggregates.values.network.subnet import mac_address, overlap
+from engine.aggregates.values.swarm.cluster import NodeID
+from engine.planning.swarm.assignment.items import Assigned, BackendsItem, NetworkItem
 from engine.rpc.proto.networkdb_pb2 import EndpointRecord, PeerRecord
 
 ENDPOINTS, OVERLAY_PEERS = "endpoint_table", "overlay_peer_table"

@@ -15,12 +15,12 @@ import trio
 
 from engine.aggregates.values.traceparent import EXPORT_SPANS
 from engine.errors import PortError, ungrouped
-from engine.http2 import grpc
-from engine.http2.connection import ByteStream, Connection, Gone
 from engine.monitoring.posting import DEADLINE_S, post
+from engine.rpc import grpc
+from engine.rpc.http2 import ByteStream, Connection, Gone
 from engine.rpc.proto.otlp_pb2 import Status, Value
 from engine.sockets.http_transport import HttpTransport
-from engine.sockets.tls_stream import TlsStream
+from engine.tls.stream import TlsStream
 
 INTERNAL, SERVER = 1, 2
 FAILED = Status(code=2)

@@ -9,9 +9,9 @@ from functools import partial
 import trio
 
 from engine.api.http.app import Middleware
-from engine.bulkhead import run_forever
+from engine.concurrency.bulkhead import run_forever
 from engine.errors import PortError
-from engine.reactors.base import ReactorContext
+from engine.operations.context import ReactorContext
 
 
 async def start_webhooks(context: ReactorContext, nursery: trio.Nursery) -> None:

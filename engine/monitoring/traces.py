@@ -14,16 +14,16 @@ from collections.abc import Mapping
 import trio
 from quart import Response
 
-from engine.aggregates import build
+from engine.aggregates.builder import build
 from engine.aggregates.decider import Recorded
-from engine.aggregates.values import regexp
 from engine.aggregates.values.traceparent import traceparent
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
 from engine.api.http.versions import ENGINE_VERSION
 from engine.errors import PortError
+from engine.gocompat import regexp
 from engine.monitoring import otlp
-from engine.reactors.base import ReactorContext, follow_log
+from engine.operations.context import ReactorContext, follow_log
 from engine.rpc.messages import encode, valid_text
 from engine.rpc.proto import otlp_pb2
 

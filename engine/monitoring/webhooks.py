@@ -16,15 +16,15 @@ import msgspec
 import trio
 
 from engine.aggregates.catalog import CURSOR
-from engine.aggregates.cursor import OF_WEBHOOK, MoveCursor
+from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor
 from engine.api.filters import Filters
 from engine.api.http.versions import API_VERSION_MAX
-from engine.api.shapes import events as shapes
+from engine.api.serializers import events as shapes
+from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import Webhook
 from engine.errors import PortError
 from engine.monitoring.posting import post
-from engine.reactors.base import ReactorContext
-from engine.reactors.tasks import retry_until_done
+from engine.operations.context import ReactorContext
 from engine.sockets.http_transport import HttpTransport
 
 NAME = "webhooks"

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import DeviceRequest
+from engine.aggregates.values.container.config import DeviceRequest
+from engine.errors import Reason, Rejected
 
 GPU_KINDS = {"nvidia": "nvidia.com/gpu", "amd": "amd.com/gpu"}
 

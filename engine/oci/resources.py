@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import regexp
-from engine.aggregates.values.config import Resources
+from engine.aggregates.values.container.config import Resources
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
 
 CPU_PERIOD_US = 100_000
 DIGITS_MAX = 18

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
+from engine.errors import Reason, Rejected
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "s390x": "s390x", "ppc64le": "ppc64le"}
 _NATIVE = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64", "armv7l": "SCMP_ARCH_ARM"}

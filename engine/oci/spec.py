@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.values import capabilities as caps
-from engine.aggregates.values.config import ContainerConfig, HostConfig, Ulimit
-from engine.aggregates.values.id_map import IdMap, IdRange
-from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.security import (
+from engine.aggregates.values.container import capabilities as caps
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Ulimit
+from engine.aggregates.values.container.id_map import IdMap, IdRange
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.security import (
     FALSE,
     apparmor_profile,
     has_writable_cgroups,
@@ -23,8 +23,8 @@ from engine.aggregates.values.security import (
     readonly_paths,
     security_option,
 )
-from engine.aggregates.values.selinux import SecurityLabels
-from engine.aggregates.values.sysctls import dotted
+from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.sysctls import dotted
 from engine.oci import resources, rootless, seccomp
 from engine.oci.resources import DeviceNode
 

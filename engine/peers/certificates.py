@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
-from engine.aggregates.values import regexp
-from engine.aggregates.values.cluster import ClusterID, NodeID, Role, TrustRoot, base36
+from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role, TrustRoot, base36
+from engine.gocompat import regexp
 
 ROOT_NAME = "swarm-ca"
 ROOT_DAYS = 20 * 365

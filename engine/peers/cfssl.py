@@ -14,12 +14,12 @@ import h11
 import msgspec
 import trio
 
-from engine.aggregates.values.cluster import ClusterID, NodeID, Role
-from engine.drivers.ports.peers import Credentials, PeerGone, PeerNetwork
+from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role
+from engine.drivers.interfaces.peers import Credentials, PeerGone, PeerNetwork
 from engine.errors import PortError
 from engine.peers import certificates
 from engine.peers.certificates import ROLE_NAMES, BadCertificate, Root
-from engine.planning.swarm import ca_address, join_address
+from engine.planning.swarm.membership import ca_address, join_address
 
 ANSWER_S = 5.0
 REPLY_BYTES_MAX = 1 << 20

@@ -19,7 +19,7 @@ import trio
 from engine.errors import PortError, ungrouped
 from engine.peers.frames import CALL_REPLY, OLD_HISTORY, REFUSAL, Answer, Call, CallsHello, Frames, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
-from engine.raft.messages import AnyMessage, PeerID
+from engine.raft.core.messages import AnyMessage, PeerID
 from engine.raft.node import NotLeading
 
 QUEUE_MAX = 10_000
@@ -158,7 +158,7 @@ class PeerConnections:
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
     async def call(self, manager: PeerID, request: bytes) -> bytes:
-        """See `engine.eventlog.replicated.Calls`."""
+        """See `engine.raft.cluster_log.Calls`."""
         async with self._connecting[manager]:
             calls = self._calls.get(manager)
             if calls is None or calls.ended:

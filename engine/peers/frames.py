@@ -25,14 +25,14 @@ from typing import Annotated, TypeVar
 import msgspec
 import trio
 
-from engine.aggregates.membership import NodeAddresses
-from engine.aggregates.values.cluster import Availability, ClusterID, NodeDescription, NodeID
+from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.condition import Condition
-from engine.aggregates.values.data_path import PathFault
-from engine.aggregates.values.service import TaskID
-from engine.drivers.ports.logs import LogQuery
-from engine.drivers.ports.peers import PeerGone as PeerGone
-from engine.raft.messages import AnyMessage, PeerID
+from engine.aggregates.values.swarm.cluster import Availability, ClusterID, NodeDescription, NodeID
+from engine.aggregates.values.swarm.data_path import PathFault
+from engine.aggregates.values.swarm.service import TaskID
+from engine.drivers.interfaces.logs import LogQuery
+from engine.drivers.interfaces.peers import PeerGone as PeerGone
+from engine.raft.core.messages import AnyMessage, PeerID
 
 STRANGER_BYTES_MAX = 64 << 10
 FRAME_BYTES_MAX = 64 << 20
@@ -113,7 +113,7 @@ class CallsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Commands for the leader (engine/eventlog/replicated.py). number: identifies the call on its connection."""
+    """Commands for the leader (engine/raft/cluster_log.py). number: identifies the call on its connection."""
 
     number: int
     request: bytes
@@ -198,7 +198,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     managers: tuple[str, ...] = ()
     """The addresses that the node has on its disk."""
     problem: str = ""
-    """Why the node cannot work: one of `engine.aggregates.node.PROBLEMS`, or ""."""
+    """Why the node cannot work: one of `engine.aggregates.swarm.node.PROBLEMS`, or ""."""
     advertise: str = ""
     """The `host:port` at which the node is reached as a manager."""
     withdrawn: tuple[TaskID, ...] | None = None

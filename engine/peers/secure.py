@@ -1,7 +1,7 @@
 """A connection to another node of the cluster, with the identity in its certificate.
 
 Owns the deadline for connecting, and the check that the other side is a manager. Does not know: TLS (the port
-engine/drivers/ports/peers.py), the messages.
+engine/drivers/interfaces/peers.py), the messages.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import trio
 
-from engine.aggregates.values.cluster import Role
-from engine.drivers.ports.peers import Channel, Credentials, PeerGone, PeerNetwork
+from engine.aggregates.values.swarm.cluster import Role
+from engine.drivers.interfaces.peers import Channel, Credentials, PeerGone, PeerNetwork
 from engine.peers.certificates import BadCertificate, Identity, identity_of
 from engine.peers.frames import WORKER_BYTES_MAX, Frames
 

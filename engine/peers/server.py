@@ -14,9 +14,10 @@ from typing import Protocol
 
 import trio
 
-from engine.aggregates.values.cluster import Role
-from engine.bulkhead import Bulkhead
-from engine.drivers.ports.peers import Caller, Credentials, PeerListener
+from engine.aggregates.values.swarm.cluster import Role
+from engine.concurrency.bulkhead import Bulkhead
+from engine.concurrency.quotas import host_of
+from engine.drivers.interfaces.peers import Caller, Credentials, PeerListener
 from engine.errors import PortError, ungrouped
 from engine.peers.frames import (
     FIRST_FRAME,
@@ -28,7 +29,6 @@ from engine.peers.frames import (
     Refused,
 )
 from engine.peers.secure import SecureStream, identified
-from engine.sockets.quotas import host_of
 
 GREETING_S = 5.0
 BYTES_MAX = {Role.MANAGER: FRAME_BYTES_MAX, Role.WORKER: WORKER_BYTES_MAX, None: STRANGER_BYTES_MAX}

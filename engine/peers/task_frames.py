@@ -7,11 +7,11 @@ from typing import Annotated
 
 import msgspec
 
-from engine.aggregates.decider import Reason
-from engine.aggregates.task import Observation
-from engine.aggregates.values.service import TaskID
+from engine.aggregates.swarm.task import Observation
+from engine.aggregates.values.swarm.service import TaskID
+from engine.errors import Reason
 from engine.peers.frames import LogsWanted, Refused
-from engine.planning.services.items import AnyItem
+from engine.planning.swarm.assignment.items import AnyItem
 
 QUIET_S = 5.0
 """A manager sends a frame at least this often, because the kernel of a frozen one would keep the connection open."""

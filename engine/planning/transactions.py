@@ -14,21 +14,22 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Command, Reason, Rejected
-from engine.aggregates.image import RequireImage, TagImage, UntagImage
-from engine.aggregates.names import MoveName, NameKind, ReleaseName, ReserveName
-from engine.aggregates.network import AllocateEndpoint, NetworkSettings, NetworkState, ReleaseEndpoint
-from engine.aggregates.ports import ReleasePorts, ReservePorts
-from engine.aggregates.values.bridge_options import host_addresses, is_routed
-from engine.aggregates.values.config import EndpointConfig
-from engine.aggregates.values.endpoint_options import wants_ipv6
-from engine.aggregates.values.endpoints import NetworkAttachment, PortRequest, PublishedPort
+from engine.aggregates.decider import Command
+from engine.aggregates.image.image import RequireImage, TagImage, UntagImage
+from engine.aggregates.network.network import AllocateEndpoint, NetworkSettings, NetworkState, ReleaseEndpoint
+from engine.aggregates.network.ports import ReleasePorts, ReservePorts
+from engine.aggregates.system.names import MoveName, NameKind, ReleaseName, ReserveName
+from engine.aggregates.values.container.config import EndpointConfig
+from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName
-from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.network_drivers import OVERLAY
-from engine.aggregates.values.ports import port_requests
-from engine.aggregates.values.subnet import DEFAULT_NETWORK
+from engine.aggregates.values.network.bridge_options import host_addresses, is_routed
+from engine.aggregates.values.network.drivers import OVERLAY
+from engine.aggregates.values.network.endpoint_options import wants_ipv6
+from engine.aggregates.values.network.endpoints import NetworkAttachment, PortRequest, PublishedPort
+from engine.aggregates.values.network.ports import port_requests
+from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.aggregates.volume import ReferenceVolume, ReleaseVolume
+from engine.errors import Reason, Rejected
 
 NO_DIGEST = Digest("")
 

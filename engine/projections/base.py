@@ -1,6 +1,6 @@
 """What a projection is: a read model, folded from the log in memory.
 
-Does not know: what a projection means, how the log is written, or how checkpoints are stored (eventlog/view_store.py).
+Does not know: what a projection means, how the log is written, or how checkpoints are stored (derived/view_store.py).
 """
 
 from __future__ import annotations

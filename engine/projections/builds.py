@@ -10,8 +10,8 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.build import BuildCancelled, BuildFailed, BuildFinished, BuildStarted, BuildStepDone
-from engine.aggregates.build_cache import BuildsForgotten
+from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildFinished, BuildStarted, BuildStepDone
+from engine.aggregates.builder.cache import BuildsForgotten
 from engine.aggregates.decider import Recorded
 
 KEPT = 100

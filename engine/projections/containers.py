@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from engine.aggregates.container.decide import DECIDER
-from engine.aggregates.container.donors import Kind, donors
+from engine.aggregates.container.shared_namespaces import Kind, donors
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Reason, Rejected
+from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.links import Link
+from engine.errors import Reason, Rejected
 from engine.projections.states import States
 
 

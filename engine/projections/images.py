@@ -5,12 +5,12 @@ Lookup order (IMG-10): full id, then name[:tag] or name@digest, then unique id p
 
 from __future__ import annotations
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import DECIDER, BaseImage, ImageState, ImageStatus
-from engine.aggregates.values import regexp
+from engine.aggregates.image.image import DECIDER, BaseImage, ImageState, ImageStatus
 from engine.aggregates.values.ids import Digest
-from engine.aggregates.values.platform import Platform, fallbacks
-from engine.aggregates.values.reference import Reference, parse
+from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.reference import Reference, parse
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
 from engine.projections.states import States
 
 NO_DIGEST = Digest("")

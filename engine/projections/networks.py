@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.network import DECIDER, NetworkState, NetworkStatus
+from engine.aggregates.network.network import DECIDER, NetworkState, NetworkStatus
+from engine.errors import Reason, Rejected
 from engine.projections.states import States
 
 

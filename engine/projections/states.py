@@ -10,7 +10,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from engine.aggregates.decider import Decider, Reason, Recorded, Rejected
+from engine.aggregates.decider import Decider, Recorded
+from engine.errors import Reason, Rejected
 
 S = TypeVar("S")
 

@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from engine.aggregates.build import BuildCancelled, BuildFailed, BuildFinished, BuildStepDone, Step
-from engine.aggregates.build_cache import ResultsDiscarded
+from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildFinished, BuildStepDone, Step
+from engine.aggregates.builder.cache import ResultsDiscarded
 from engine.aggregates.decider import Recorded
-from engine.aggregates.image import ImageRemoved
+from engine.aggregates.image.image import ImageRemoved
 
 
 class KeptStep(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ import msgspec
 from engine.projections.base import Projection
 from engine.projections.builds import Builds
 from engine.projections.containers import Containers
-from engine.projections.events_feed import EventsFeed
+from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.images import Images
 from engine.projections.networks import Networks

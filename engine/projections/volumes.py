@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.volume import DECIDER, VolumeState, VolumeStatus
+from engine.errors import Reason, Rejected
 from engine.projections.states import States
 
 

@@ -4,9 +4,9 @@ Owns: the order of disk, network and state; groups of events that wait for a maj
 membership changes in progress. Does not know: how messages are transported (transport.py), the meaning of events, and
 how they are decided.
 
-It is the committer of the cluster's log (engine/eventlog/committer.py): a group is one entry. Each `Ready` that needs
-the disk has one transaction and one fsync. If the disk fails, the member stops responding, and the others continue
-without it. It tries again until there is space.
+It is the committer of the cluster's log (engine/eventlog/write/committer.py): a group is one entry. Each `Ready` that
+needs the disk has one transaction and one fsync. If the disk fails, the member stops responding, and the others
+continue without it. It tries again until there is space.
 """
 
 from __future__ import annotations
@@ -22,12 +22,11 @@ import trio
 
 from engine.errors import Fault, LogDamaged, PortError
 from engine.eventlog.archive.store import SegmentEntry
-from engine.eventlog.committer import Settle
-from engine.eventlog.log_file import LogFile
 from engine.eventlog.mapper import Stored
-from engine.raft.confchange import ChangeRefused
-from engine.raft.core import Raft
-from engine.raft.messages import (
+from engine.eventlog.write.committer import Settle
+from engine.eventlog.write.log_file import LogFile
+from engine.raft.core.confchange import ChangeRefused
+from engine.raft.core.messages import (
     NOBODY,
     AnyMessage,
     Append,
@@ -39,9 +38,10 @@ from engine.raft.messages import (
     PeerID,
     Snapshot,
 )
-from engine.raft.progress import Sending
+from engine.raft.core.progress import Sending
+from engine.raft.core.ready import Options, ProposalDropped, Ready, Role
+from engine.raft.core.state_machine import Raft
 from engine.raft.read_waits import ReadWaits
-from engine.raft.ready import Options, ProposalDropped, Ready, Role
 from engine.raft.storage import ClusterRecorder, EventRow, decode_rows, encode_rows
 from engine.raft.transport import Transport
 

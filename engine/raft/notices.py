@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import trio
 
-from engine.raft.messages import AnyMessage, Append, PeerID
+from engine.raft.core.messages import AnyMessage, Append, PeerID
 from engine.raft.transport import Transport
 
 WAIT_S = 0.002

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from engine.raft.ready import ReadIndex
+from engine.raft.core.ready import ReadIndex
 
 READ_TICKS = 5
 """After this time, a read index is requested again, because the message or its leader was lost."""

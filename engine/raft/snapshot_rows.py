@@ -9,7 +9,7 @@ import msgspec
 
 from engine.eventlog.archive import store
 from engine.eventlog.archive.store import SegmentEntry
-from engine.raft.messages import Snapshot
+from engine.raft.core.messages import Snapshot
 
 POSITION_BYTES = 8
 

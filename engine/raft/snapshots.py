@@ -24,9 +24,9 @@ import trio
 from engine.errors import Fault, LogDamaged, PortError
 from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import SegmentEntry
-from engine.eventlog.log_file import LogFile
+from engine.eventlog.write.log_file import LogFile
 from engine.raft import segments
-from engine.raft.messages import InstallSnapshot, PeerID
+from engine.raft.core.messages import InstallSnapshot, PeerID
 from engine.raft.node import Node
 from engine.raft.snapshot_rows import sealed_head
 from engine.raft.storage import ClusterRecorder

@@ -23,12 +23,12 @@ from engine.errors import LogDamaged, PortError
 from engine.eventlog import chain
 from engine.eventlog.archive.segment import Row, SegmentError
 from engine.eventlog.archive.store import SegmentEntry
-from engine.eventlog.recorder import LogRecorder
 from engine.eventlog.sqlite import translated
+from engine.eventlog.write.recorder import LogRecorder
 from engine.raft import snapshot_rows
-from engine.raft.confchange import changed
-from engine.raft.log import Log, Run
-from engine.raft.messages import NOBODY, Change, ChangeKind, Configuration, Entry, HardState, PeerID, Snapshot
+from engine.raft.core.confchange import changed
+from engine.raft.core.log import Log, Run
+from engine.raft.core.messages import NOBODY, Change, ChangeKind, Configuration, Entry, HardState, PeerID, Snapshot
 
 EventRow = tuple[str, int, str, bytes]
 """Stream, version, name, data."""

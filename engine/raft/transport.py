@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from engine.raft.messages import AnyMessage
+from engine.raft.core.messages import AnyMessage
 
 
 class Transport(Protocol):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import trio
 
-from engine.bulkhead import Bulkhead
+from engine.concurrency.bulkhead import Bulkhead
 
 SHORT_OF_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _AGAIN_S = 0.1

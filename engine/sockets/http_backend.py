@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 import httpcore
 import trio
 
-from engine.sockets.tls_stream import TlsStream, socket_of
+from engine.tls.stream import TlsStream, socket_of
 
 Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
 

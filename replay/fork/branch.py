@@ -11,16 +11,16 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import content
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Cause, Command, Recorded
-from engine.aggregates.network import NetworkState
+from engine.aggregates.image import content
+from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.projections.containers import Containers
 from engine.projections.images import Images
 from engine.projections.networks import Networks
 from engine.projections.volumes import Volumes
-from replay.world import World
+from replay.log.world import World
 
 _BY_COMMAND = {command: decider for decider in ALL_DECIDERS for command in decider.commands}
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
-from engine.aggregates.image import ImageState
-from engine.aggregates.network import NetworkState
-from engine.aggregates.values.config import ContainerConfig
-from engine.aggregates.values.manifest import parse_image_config
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.network.network import NetworkState
+from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.image.manifest import parse_image_config
 from replay.fork.branch import Branch
 from replay.fork.host import Host
 

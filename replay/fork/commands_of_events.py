@@ -10,15 +10,20 @@ from collections.abc import Iterable, Sequence
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
+from engine.aggregates.container.exec import ExecCreated
 from engine.aggregates.container.lifecycle import STARTABLE
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command, Recorded
-from engine.aggregates.exec import ExecCreated
-from engine.aggregates.image import ImageRemoveRequested
-from engine.aggregates.names import NameKind, ReserveName
-from engine.aggregates.network import CreateNetwork, NetworkCreateRequested, NetworkRemoveRequested, RemoveNetwork
+from engine.aggregates.image.image import ImageRemoveRequested
+from engine.aggregates.network.network import (
+    CreateNetwork,
+    NetworkCreateRequested,
+    NetworkRemoveRequested,
+    RemoveNetwork,
+)
+from engine.aggregates.system.names import NameKind, ReserveName
+from engine.aggregates.values.container.signals import SIGTERM
 from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
-from engine.aggregates.values.signals import SIGTERM
 from engine.aggregates.volume import CreateVolume, RemoveVolume, VolumeCreated, VolumeRemoveRequested
 from engine.planning import transactions
 from replay.fork.branch import Branch

@@ -14,19 +14,15 @@ from msgspec.structs import replace
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.merge import inherit, merge
 from engine.aggregates.container.rules import RuleFacts
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import ImageState
-from engine.aggregates.values.config import (
-    ContainerConfig,
-    HostConfig,
-    NetworkingConfig,
-    RestartPolicy,
-)
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, NetworkingConfig, RestartPolicy
 from engine.aggregates.values.ids import ContainerID, short
-from engine.aggregates.values.ports import exposed_ports
+from engine.aggregates.values.network.ports import exposed_ports
 from engine.config.daemon import DaemonConfig
-from engine.planning import random_names, transactions
-from engine.planning.containers import NewContainers, Request, checked_name, volumes_of
+from engine.errors import Reason, Rejected
+from engine.planning import transactions
+from engine.planning.container import random_names
+from engine.planning.container.create import NewContainers, Request, checked_name, volumes_of
 from replay.fork import options, specs
 from replay.fork.branch import Views
 from replay.fork.command_context import Scene, Transaction

@@ -11,13 +11,14 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from engine.aggregates.decider import Cause, Command, Recorded, Rejected
+from engine.aggregates.decider import Cause, Command, Recorded
+from engine.errors import Rejected
 from replay.fork.branch import Branch
 from replay.fork.commands_of_events import commands_of, in_the_way, is_copied, leading
 from replay.fork.host import Host
 from replay.fork.record import Record
-from replay.reader import UnknownEvent
-from replay.world import World
+from replay.log.reader import UnknownEvent
+from replay.log.world import World
 
 Given = Callable[[Branch, Host], Iterable[tuple[Command, ...]]]
 """A command: returns its transactions for a given state, one after the other. The next one is requested when all

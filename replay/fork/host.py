@@ -16,23 +16,24 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
-from engine.aggregates.container.donors import check_donor, donors
+from engine.aggregates.container.exec import ExecStatus, RemoveExec, ReportExecExited
 from engine.aggregates.container.lifecycle import STARTABLE
+from engine.aggregates.container.shared_namespaces import check_donor, donors
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Cause, Command, Reason, Rejected
-from engine.aggregates.exec import ExecStatus, RemoveExec, ReportExecExited
-from engine.aggregates.names import NameKind, ReleaseName
-from engine.aggregates.network import (
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.network.network import (
     AllocateEndpoint,
     NetworkStatus,
     ReleaseEndpoint,
     ReportNetworkReady,
     ReportNetworkRemoved,
 )
+from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.ids import EndpointID, NetworkID
 from engine.aggregates.volume import RemoveVolume, ReportVolumeRemoved, VolumeStatus
+from engine.errors import Reason, Rejected
 from engine.planning import transactions
-from engine.reactors.containers import plan as effects
+from engine.reactors.container import plan as effects
 from replay.fork.branch import Branch
 from replay.fork.record import Record
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
-from engine.aggregates.image import ImageState, ReportImageRemoved
+from engine.aggregates.image.image import ImageState, ReportImageRemoved
 from engine.planning import transactions
-from engine.planning.image_references import tag_reference
-from engine.planning.image_removal import Removal, RemovalPlans
+from engine.planning.image.references import tag_reference
+from engine.planning.image.removal import Removal, RemovalPlans
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
 from replay.fork.options import Verbs

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import Resources
+from engine.aggregates.values.container.config import Resources
+from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.signals import parse_signal
+from engine.errors import Reason, Rejected
 from engine.planning import transactions
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction

@@ -9,17 +9,17 @@ from ipaddress import ip_interface, ip_network
 from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.names import NameKind, ReserveName
-from engine.aggregates.network import CreateNetwork, RemoveNetwork
-from engine.aggregates.values.endpoints import NetworkAttachment
+from engine.aggregates.network.network import CreateNetwork, RemoveNetwork
+from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID, VolumeName
+from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.volume import CreateVolume, RemoveVolume
 from engine.config.daemon import DaemonConfig
-from engine.planning.ipam import check_connect
-from engine.planning.network_requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
-from engine.planning.networks import NewNetworks
-from engine.planning.volumes import check_name
+from engine.errors import Reason, Rejected
+from engine.planning.network.create import NewNetworks
+from engine.planning.network.ipam import check_connect
+from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
+from engine.planning.volume import check_name
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
 from replay.fork.options import Parser, Verbs, WishError

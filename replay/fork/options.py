@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NoReturn, TypeAlias
 
-from engine.aggregates.values.config import EndpointConfig, EndpointIPAMConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, Resources, RestartPolicy
 from engine.config.daemon import ConfigError, size_bytes
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from engine.aggregates.container import events as e
 from engine.aggregates.decider import Recorded
-from engine.aggregates.values.endpoints import Endpoint
+from engine.aggregates.values.network.endpoints import Endpoint
 from engine.planning.transactions import EphemeralRange
 
 Run = tuple[str, int]

@@ -1,6 +1,6 @@
 """Parses options of `docker run` with their own syntax: `-p`, `--network`, `--mount`, `-v`.
 
-Pure. Converts texts to the CLI's requests, which other modules interpret (values/ports.py, mount_rules.py,
+Pure. Converts texts to the CLI's requests, which other modules interpret (values/network/ports.py, mount_rules.py,
 containers.py). Source: docker/cli opts/{port,network,mount}.go, cli/command/container/opts.go; go-connections nat.
 """
 
@@ -12,9 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Rejected
-from engine.aggregates.values import regexp
-from engine.aggregates.values.config import (
+from engine.aggregates.values.container.config import (
     BindOptions,
     EndpointConfig,
     EndpointIPAMConfig,
@@ -23,7 +21,9 @@ from engine.aggregates.values.config import (
     PortBinding,
     VolumeOptions,
 )
-from engine.aggregates.values.ports import PortRange, parse_port_range
+from engine.aggregates.values.network.ports import PortRange, parse_port_range
+from engine.errors import Rejected
+from engine.gocompat import regexp
 from replay.fork.options import WishError
 
 Endpoints = Mapping[str, EndpointConfig | None]

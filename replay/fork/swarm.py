@@ -11,20 +11,20 @@ from typing import NamedTuple
 
 import msgspec
 
-from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
-from engine.aggregates.decider import Rejected
-from engine.aggregates.node import NodeStatus
-from engine.aggregates.task import TaskState
-from engine.aggregates.values.cluster import HOUR_NS
-from engine.planning.services.model import ClusterModel
-from replay import render
+from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.node import NodeStatus
+from engine.aggregates.swarm.task import TaskState
+from engine.aggregates.values.swarm.cluster import HOUR_NS
+from engine.errors import Rejected
+from engine.planning.swarm.model import ClusterModel
 from replay.fork.options import WishError
 from replay.fork.swarm_commands import commands_of
-from replay.question import Question
-from replay.swarm.words import image_of
-from replay.tables import Table
-from replay.to_plain import plain
-from replay.world import World, living_at
+from replay.invocation import Question
+from replay.log.world import World, living_at
+from replay.output import render
+from replay.output.tables import Table
+from replay.output.to_plain import plain
+from replay.swarm.event_sentences import image_of
 
 HORIZON_NS = 12 * HOUR_NS
 

@@ -13,12 +13,12 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import node, service
 from engine.aggregates.decider import Command
-from engine.aggregates.values.cluster import Availability
-from engine.aggregates.values.service import Amounts, Replicated, ServiceMode, ServiceSpec, UpdatePolicy
-from engine.planning.services.model import ClusterModel
-from engine.planning.services.specs import checked_spec
+from engine.aggregates.swarm import node, service
+from engine.aggregates.values.swarm.cluster import Availability
+from engine.aggregates.values.swarm.service import Amounts, Replicated, ServiceMode, ServiceSpec, UpdatePolicy
+from engine.planning.swarm.model import ClusterModel
+from engine.planning.swarm.specs import checked_spec
 from replay.fork.options import Parser, WishError, mapping, size, verb
 
 OBJECTS = ("node", "service")

@@ -13,13 +13,13 @@ from itertools import repeat
 
 from msgspec.structs import replace
 
-from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Recorded
-from replay.failures import Failure
-from replay.logs import SWARM, Source
-from replay.overview import failures_in
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from replay.explain.failures import Failure
+from replay.explain.overview import failures_in
+from replay.log.log_set import SWARM, Source
+from replay.log.world import living_at
 from replay.report.model import Lane, Mark, Painter, Picture
-from replay.world import living_at
 
 
 class _Part:

@@ -10,33 +10,33 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.cluster import ClusterForked, ClusterState
-from engine.aggregates.conditions import ConditionRaised
 from engine.aggregates.container import events as c
+from engine.aggregates.container.exec import ExecState
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.daemon import DaemonStarted, SupervisorLost
 from engine.aggregates.decider import Event, Recorded
-from engine.aggregates.drift import DriftLeft
-from engine.aggregates.exec import ExecState
-from engine.aggregates.image import ImageState
-from engine.aggregates.network import NetworkCreateFailed, NetworkState
-from engine.aggregates.node import SILENT, NodeState, NodeWentDown
-from engine.aggregates.refusal import RequestRefused
-from engine.aggregates.service import ServiceRolledBack, ServiceState
-from engine.aggregates.task import TaskEnded, TaskReported, TaskState
-from engine.aggregates.transfer import TransferFailed
-from engine.aggregates.values import regexp
-from engine.aggregates.values.health import HealthStatus
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.image.transfer import TransferFailed
+from engine.aggregates.network.network import NetworkCreateFailed, NetworkState
+from engine.aggregates.swarm.cluster import ClusterForked, ClusterState
+from engine.aggregates.swarm.node import SILENT, NodeState, NodeWentDown
+from engine.aggregates.swarm.service import ServiceRolledBack, ServiceState
+from engine.aggregates.swarm.task import TaskEnded, TaskReported, TaskState
+from engine.aggregates.system.conditions import ConditionRaised
+from engine.aggregates.system.daemon import DaemonStarted, SupervisorLost
+from engine.aggregates.system.drift import DriftLeft
+from engine.aggregates.system.refusal import RequestRefused
+from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import short
 from engine.aggregates.volume import VolumeState
-from replay import words
-from replay.failures import Failure
-from replay.people import is_person
-from replay.reader import name_of
-from replay.swarm.words import BOOKKEEPING, image_of, with_node_names
-from replay.to_plain import with_short_ids
-from replay.world import SINGLE, World, familiar
+from engine.gocompat import regexp
+from replay.explain.failures import Failure
+from replay.log.reader import name_of
+from replay.log.world import SINGLE, World, familiar
+from replay.output import event_sentences
+from replay.output.people import is_person
+from replay.output.to_plain import with_short_ids
+from replay.swarm.event_sentences import BOOKKEEPING, image_of, with_node_names
 
 LANES = (
     "container",
@@ -157,7 +157,7 @@ class Painter:
             lane.group = self._world.label(f"node:{lane.node}") if lane.node else ""
         return Picture(
             lanes=tuple(self._lanes),
-            actors=tuple(words.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
+            actors=tuple(event_sentences.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
             marks=tuple(marks[cut:]),
             head=self._world.position,
             cut=cut,
@@ -189,7 +189,7 @@ class Painter:
         state = self._world.states.get(stream)
         ended = state is not None and self._world.ended(stream)
         cause = _POSITION.match(recorded.cause.causation)
-        sentence = with_node_names(with_short_ids(words.sentence(recorded)), self._world.label)
+        sentence = with_node_names(with_short_ids(event_sentences.sentence(recorded)), self._world.label)
         return Mark(
             position=recorded.position,
             time_ms=recorded.time_ns / 1e6,

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from engine.printable import printable
-from replay.find_log import RefusedError, ask
+from replay.log.find_log import RefusedError, ask
 
 INTERVAL_S, SAMPLES_MAX = 5.0, 120
 LINES, LINE_LENGTH_MAX = 40, 500

@@ -26,9 +26,9 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from engine.eventlog.codec import LogError
-from replay.find_log import RefusedError
-from replay.logs import Source, full_codec
-from replay.reader import LogReader
+from replay.log.find_log import RefusedError
+from replay.log.log_set import Source, full_codec
+from replay.log.reader import LogReader
 from replay.report.gallery import Gallery
 from replay.report.model import Picture
 from replay.report.page import data, page

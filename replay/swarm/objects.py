@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeVar
 
-from engine.aggregates import node, task
-from engine.aggregates.cluster_catalog import CLUSTER_DECIDERS
 from engine.aggregates.decider import Decider
-from engine.aggregates.names import NameKind
-from engine.aggregates.service import ServiceCreated
+from engine.aggregates.swarm import node, task
+from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.service import ServiceCreated
+from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.ids import short
-from replay.host_news import Log, owner_of
-from replay.reader import LogReader, UnknownEvent
-from replay.world import NotFoundError, names_of
+from replay.explain.host_events import Log, owner_of
+from replay.log.reader import LogReader, UnknownEvent
+from replay.log.world import NotFoundError, names_of
 
 KINDS = ("service", "node", "secret", "config", "swarm_network", "cluster_volume", "task")
 _LEDGERS = {

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from engine.aggregates.decider import Recorded
-from engine.aggregates.membership import MembershipLeft, MembershipQuorumChanged
-from replay.failures import Failure
-from replay.local_time import LocalTime, duration
+from engine.aggregates.swarm.membership import MembershipLeft, MembershipQuorumChanged
+from replay.explain.failures import Failure
+from replay.output.local_time import LocalTime, duration
 
 
 def outages(events: Iterable[Recorded]) -> list[Failure]:

@@ -17,9 +17,9 @@ from engine.eventlog.archive.sealing import write_segment
 from engine.eventlog.archive.segment import Commit
 from engine.eventlog.codec import EventCodec, LogError
 from engine.raft import snapshot_rows
-from engine.raft.messages import Configuration, Snapshot
+from engine.raft.core.messages import Configuration, Snapshot
 from engine.raft.segments import tidy
-from replay.reader import LogReader
+from replay.log.reader import LogReader
 
 
 def rewind(path: Path, position: int) -> None:

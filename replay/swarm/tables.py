@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from engine.aggregates.node import NodeState
-from engine.aggregates.service import ServiceState
-from engine.aggregates.task import TaskState
+from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.swarm.service import ServiceState
+from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.ids import short
-from replay.swarm.words import image_of
-from replay.tables import Table
-from replay.to_plain import human_duration
-from replay.world import World
+from replay.log.world import World
+from replay.output.tables import Table
+from replay.output.to_plain import human_duration
+from replay.swarm.event_sentences import image_of
 
 
 def _nodes(world: World, _now_ns: int) -> Table:

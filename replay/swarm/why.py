@@ -9,25 +9,26 @@ import math
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from engine.aggregates import cluster, daemon, membership, node
-from engine.aggregates.cluster_catalog import CLUSTER_VOLUME
 from engine.aggregates.decider import Recorded
-from engine.aggregates.values.cluster import Role
-from replay import words
-from replay.brief import is_notable
-from replay.failures import FAILURES_MAX, Failure
-from replay.labels import Labels
-from replay.local_time import LocalTime
-from replay.logs import Source
-from replay.people import as_sentences, is_person, person
-from replay.reader import LogReader
-from replay.recent_changes import Change
+from engine.aggregates.swarm import cluster, membership, node
+from engine.aggregates.swarm.catalog import CLUSTER_VOLUME
+from engine.aggregates.system import daemon
+from engine.aggregates.values.swarm.cluster import Role
+from replay.explain.container import Story
+from replay.explain.failures import FAILURES_MAX, Failure
+from replay.explain.recent_changes import Change
+from replay.log.labels import Labels
+from replay.log.log_set import Source
+from replay.log.reader import LogReader
+from replay.log.world import living_at
+from replay.output import event_sentences
+from replay.output.brief import is_notable
+from replay.output.local_time import LocalTime
+from replay.output.people import as_sentences, is_person, person
+from replay.output.to_plain import SECOND_NS
+from replay.swarm.event_sentences import with_node_names
 from replay.swarm.objects import state_of, swarm_stream
 from replay.swarm.quorum import outages
-from replay.swarm.words import with_node_names
-from replay.to_plain import SECOND_NS
-from replay.why import Story
-from replay.world import living_at
 
 LATELY_MAX = 6
 TROUBLES_MAX = 5
@@ -240,7 +241,7 @@ class SwarmStories:
                 how, failure = self._election(recorded)
                 return f"node {leader} became the leader {self.times.at(recorded.time_ns)}. {how}" if failure else ""
             case cluster.ClusterForked():
-                return f"The swarm was {words.sentence(recorded)}."
+                return f"The swarm was {event_sentences.sentence(recorded)}."
             case _:
                 return ""
 
@@ -254,7 +255,7 @@ def _trouble(state: node.NodeState) -> str:
 
 def _with_person(recorded: Recorded) -> str:
     actor = recorded.cause.actor
-    return words.sentence(recorded) + (f", by {person(actor)}" if is_person(actor) else "")
+    return event_sentences.sentence(recorded) + (f", by {person(actor)}" if is_person(actor) else "")
 
 
 def _standing(manager: node.NodeState) -> str:

@@ -10,22 +10,22 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from engine.aggregates import node, service, task
 from engine.aggregates.container.events import ContainerHealthReported
 from engine.aggregates.decider import Recorded
-from engine.aggregates.task import Phase, TaskState
-from engine.aggregates.values.cluster import Availability
-from engine.aggregates.values.health import HealthStatus
-from engine.aggregates.values.service import Amounts
-from engine.planning.services.restarts import is_in_crash_loop
-from replay.failures import FAILURES_MAX, Failure
-from replay.log_end import end_of
-from replay.probe_output import with_probe_output
+from engine.aggregates.swarm import node, service, task
+from engine.aggregates.swarm.task import Phase, TaskState
+from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.swarm.cluster import Availability
+from engine.aggregates.values.swarm.service import Amounts
+from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
+from replay.explain.container import Story, why
+from replay.explain.failures import FAILURES_MAX, Failure
+from replay.log.log_end import end_of
+from replay.log.probe_output import with_probe_output
+from replay.log.world import living_at
+from replay.output.to_plain import human_size
 from replay.swarm.objects import state_of, tasks_made
 from replay.swarm.why import SwarmStories
-from replay.to_plain import human_size
-from replay.why import Story, why
-from replay.world import living_at
 
 FAILED = (Phase.FAILED, Phase.REJECTED)
 TASKS_MAX = 5

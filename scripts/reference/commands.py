@@ -15,7 +15,7 @@ import shtab
 
 from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
-from replay import cli
+from replay.cli import main as cli
 
 NAMES = "docker ps -a --format '{{.Names}}' 2>/dev/null"
 USAGE_LENGTH_MAX = 300

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.cluster_catalog import EVERY_DECIDER
 from engine.aggregates.decider import Decider, Event
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
 
 PAGE = Path("docs/reference/events.md")
 

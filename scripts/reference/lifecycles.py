@@ -14,26 +14,17 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import (
-    build,
-    cluster_volume,
-    config,
-    image,
-    membership,
-    network,
-    node,
-    plugin,
-    secret,
-    service,
-    swarm_network,
-    task,
-    transfer,
-    volume,
-)
-from engine.aggregates import exec as exec_
+from engine.aggregates import plugin, volume
+from engine.aggregates.builder import build
+from engine.aggregates.container import exec as exec_
 from engine.aggregates.container import lifecycle as container
 from engine.aggregates.decider import Event
-from engine.aggregates.task_file import FileStatus
+from engine.aggregates.image import image, transfer
+from engine.aggregates.network import network
+from engine.aggregates.swarm import config, membership, node, secret, service, task
+from engine.aggregates.swarm import network as swarm_network
+from engine.aggregates.swarm import volume as cluster_volume
+from engine.aggregates.swarm.task_file import FileStatus
 
 TABLES_PAGE = Path("docs/reference/lifecycles.md")
 CONTAINER_PAGE = Path("docs/design/container.md")

@@ -12,9 +12,9 @@ import pytest
 from tests.architecture.imports import ROOT
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "tests/bench").glob("*.py")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", sorted((ROOT / "benchmarks").glob("*.py")), ids=lambda path: path.stem)
 def test_a_benchmark_uses_only_names_that_exist(path: Path) -> None:
-    names = vars(importlib.import_module(f"tests.bench.{path.stem}"))
+    names = vars(importlib.import_module(f"benchmarks.{path.stem}"))
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
             module = names.get(node.value.id)

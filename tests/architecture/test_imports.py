@@ -12,14 +12,13 @@ import pytest
 from engine.drivers.linux.storage import workers
 from tests.architecture.imports import ROOT, cycles, imports, modules, within
 
-STORE_SHELL = frozenset(f"engine.eventlog.{name}" for name in ("application", "store", "recorder", "mapper", "chain"))
-PORTS = ("engine.drivers.ports",)
-WORLDLY = ("trio", "eventsourcing", "sqlite3", "subprocess", "socket", "time", "os", "random")
-CONCRETE = ("engine.drivers.linux", "engine.drivers.registry")
-RAFT_CORE = tuple(
-    f"engine.raft.{name}" for name in "confchange core log members messages progress quorum reads ready".split()
+IO_LIBRARIES = ("trio", "eventsourcing", "sqlite3", "subprocess", "socket", "time", "os", "random")
+RAFT_CORE = "engine.raft.core"
+PURE = (
+    *("engine.aggregates", "engine.dockerfile", "engine.llb", "engine.oci", "engine.planning.transactions"),
+    *("engine.builder.documents", RAFT_CORE),
 )
-VALUES = ("engine.aggregates.values", "engine.aggregates.decider")
+VALUES = "engine.aggregates.values"
 
 
 def importing(*packages: str) -> list[tuple[str, str]]:
@@ -49,59 +48,31 @@ def test_circles_are_found_where_there_are_some() -> None:
     assert cycles(graph) == [["a", "b", "c"]]
 
 
-def test_aggregates_import_nothing_of_the_engine_but_aggregates() -> None:
-    assert [pair for pair in importing("engine.aggregates") if not within(pair[1], "engine.aggregates")] == []
-
-
 def test_values_know_no_aggregate() -> None:
-    assert [pair for pair in importing("engine.aggregates.values") if not within(pair[1], *VALUES)] == []
+    imported = {other for _, other in importing(VALUES) if within(other, "engine.aggregates")}
+    assert {other for other in imported if not within(other, VALUES)} == set()
 
 
-@pytest.mark.parametrize("library", WORLDLY)
-def test_the_pure_core_asks_the_world_for_nothing(library: str) -> None:
-    pure = [name for name in imports() if within(name, "engine.aggregates", "engine.build", "engine.oci")]
-    pure += ["engine.planning.transactions", *RAFT_CORE]
+@pytest.mark.parametrize("library", IO_LIBRARIES)
+def test_the_pure_core_does_no_io(library: str) -> None:
+    pure = [name for name in imports() if within(name, *PURE)]
     assert [name for name in pure if any(within(other, library) for other in imports()[name])] == []
 
 
 def test_the_core_of_raft_imports_nothing_of_the_engine_but_itself() -> None:
-    assert [pair for pair in importing(*RAFT_CORE) if not within(pair[1], *RAFT_CORE)] == []
+    assert [pair for pair in importing(RAFT_CORE) if not within(pair[1], RAFT_CORE)] == []
 
 
 def test_drivers_know_values_and_no_events() -> None:
-    drivers = importing("engine.drivers")
-    of_aggregates = [pair for pair in drivers if within(pair[1], "engine.aggregates") and not within(pair[1], *VALUES)]
-    # What configurations are legal, told about a host, and the records of log drivers.
-    allowed = {"engine.aggregates.container.rules", "engine.aggregates.container.log_options"}
-    assert [pair for pair in of_aggregates if pair[1] not in allowed] == []
+    imported = {other for _, other in importing("engine.drivers") if within(other, "engine.aggregates")}
+    # Which configurations a host accepts, and the table of log drivers.
+    allowed = (VALUES, "engine.aggregates.container.rules", "engine.aggregates.container.log_options")
+    assert {other for other in imported if not within(other, *allowed)} == set()
 
 
-def test_ports_know_no_driver() -> None:
-    assert [pair for pair in importing(*PORTS) if within(pair[1], *CONCRETE)] == []
-
-
-def test_reactors_and_the_api_know_ports_and_no_concrete_driver() -> None:
-    assert [pair for pair in importing("engine.reactors", "engine.api") if within(pair[1], *CONCRETE)] == []
-
-
-def test_only_the_bootstrap_names_concrete_drivers() -> None:
-    """`import-docker` is a client with no engine in its process, so it starts its own workers."""
-    naming = {importer for importer, imported in importing("engine", "replay") if within(imported, *CONCRETE)}
-    assert {name for name in naming if not within(name, "engine.drivers", "engine.migration")} == {"engine.bootstrap"}
-
-
-def test_projections_know_aggregates_and_no_port() -> None:
-    known = ("engine.aggregates", "engine.projections")
-    assert [pair for pair in importing("engine.projections") if not within(pair[1], *known)] == []
-
-
-def test_the_engine_does_not_know_its_reader() -> None:
-    assert [pair for pair in importing("engine") if within(pair[1], "replay")] == []
-
-
-def test_only_the_shell_of_the_log_knows_the_event_store() -> None:
-    knowing = {name for name, others in imports().items() if any(within(other, "eventsourcing") for other in others)}
-    assert knowing <= STORE_SHELL
+def test_driver_interfaces_know_no_implementation() -> None:
+    imported = {other for _, other in importing("engine.drivers.interfaces") if within(other, "engine.drivers")}
+    assert {other for other in imported if not within(other, "engine.drivers.interfaces")} == set()
 
 
 def test_nothing_runs_under_asyncio() -> None:

@@ -6,7 +6,7 @@ import ast
 
 from tests.architecture.imports import ROOT
 
-TRANSPORT = "engine/drivers/linux/network/netlink.py"
+TRANSPORT = "engine/drivers/linux/network/netlink/transport.py"
 HEADERS = ("IHHII", "HH")
 """The headers of a netlink message and of an attribute, in the format of `struct`."""
 

@@ -8,23 +8,23 @@ from collections.abc import Iterator
 from tests.architecture.imports import modules, within
 
 LINUX = "engine.drivers.linux"
-SANDBOX = (f"{LINUX}.sandbox", f"{LINUX}.storage.tasks.git", f"{LINUX}.storage.forking")
+SANDBOX = (f"{LINUX}.sandbox", f"{LINUX}.storage.tasks.git", f"{LINUX}.storage.tree.forking")
 """The launcher, and code that runs only inside a worker."""
 EXCEPTIONS = {
     f"{LINUX}.runtime.connection": "starts the supervisor",
-    f"{LINUX}.runtime.supervisor": "creates containers, the copier and the log shipper",
-    f"{LINUX}.network.resolver_process": "it outlives the engine, so it confines itself with the same code",
-    f"{LINUX}.network.iptables": "changes the host's firewall",
+    f"{LINUX}.supervisor": "creates containers, the copier and the log shipper",
+    f"{LINUX}.network.dns.resolver_process": "it outlives the engine, so it confines itself with the same code",
+    f"{LINUX}.network.firewall.iptables": "changes the host's firewall",
     f"{LINUX}.network.uplink": "slirp4netns connects a rootless engine to the host's network",
-    f"{LINUX}.apparmor": "loads the engine's own profile",
-    f"{LINUX}.host": "asks a configured OCI runtime for its features",
-    f"{LINUX}.process_table": "`ps` must see the host's processes",
-    f"{LINUX}.rootless": "runs the engine again in a user namespace",
-    f"{LINUX}.user_namespaces": "adds the user for userns-remap, and creates namespaces",
+    f"{LINUX}.host.apparmor": "loads the engine's own profile",
+    f"{LINUX}.host.facts": "asks a configured OCI runtime for its features",
+    f"{LINUX}.host.process_table": "`ps` must see the host's processes",
+    f"{LINUX}.host.rootless": "runs the engine again in a user namespace",
+    f"{LINUX}.host.user_namespaces": "adds the user for userns-remap, and creates namespaces",
     "engine.drivers.plugins.nri": "starts plugins that the administrator has installed",
     "engine.eventlog.archive.keeper": "compresses the engine's own log",
-    "engine.daemon.restore": "syncs a restored backup",
-    "replay.segments": "verifies the engine's own log on several processors",
+    "engine.cli.restore": "syncs a restored backup",
+    "replay.verify.segments": "verifies the engine's own log on several processors",
 }
 STARTING = frozenset(
     """

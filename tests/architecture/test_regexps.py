@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 
-from engine.aggregates.values import regexp
+from engine.gocompat import regexp
 from tests.architecture.imports import modules
 
 COMPILING = {f"regexp.{name}" for name in ("compile", "fullmatch", "match", "search", "findall", "sub")}

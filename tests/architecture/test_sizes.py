@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from collections.abc import Iterator
 
 from tests.architecture.imports import ROOT, modules, within
@@ -10,12 +11,13 @@ from tests.architecture.imports import ROOT, modules, within
 PARAMETERS_MAX = 7
 LINES_MAX = 60
 LOOSE_MODULES_MAX = 8
+FOLDER_MODULES_MAX = 24
 ANY_PER_THOUSAND_LINES = 8
 TABLES = frozenset(
     {
         "engine.aggregates.container.state.evolve",
         "engine.aggregates.container.reports.report",
-        "engine.api.shapes.system.info",
+        "engine.api.serializers.system.info",
     }
 )
 """These may be longer, because each is one `match` or one document with a line or two for each case."""
@@ -54,6 +56,11 @@ def test_no_function_is_longer_than_sixty_lines() -> None:
 def test_the_engine_has_few_modules_beside_its_packages() -> None:
     loose = [path.name for path in (ROOT / "engine").glob("*.py") if path.name != "__init__.py"]
     assert len(loose) <= LOOSE_MODULES_MAX
+
+
+def test_no_folder_has_so_many_modules_that_it_cannot_be_surveyed() -> None:
+    folders = Counter(path.parent for root in ("engine", "replay", "tests") for path in (ROOT / root).rglob("*.py"))
+    assert {str(folder.relative_to(ROOT)) for folder, count in folders.items() if count > FOLDER_MODULES_MAX} == set()
 
 
 def test_the_engine_is_typed() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.registry import TOOLS, tool
+from tests.support.servers.registry import TOOLS, tool
 
 
 @pytest.mark.parametrize("name", ["runc", "crun", "dockerd", "containerd", "ctr", "skopeo", "docker-registry"])

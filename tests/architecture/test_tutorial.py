@@ -13,7 +13,7 @@ import pytest
 
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from tests.architecture.imports import ROOT
-from tests.support.netns import new_networking
+from tests.support.network.netns import new_networking
 
 SNIPPET = re.compile(r"```python\n# (\S+)\.py\n(.*?)```", re.DOTALL)
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from tests.support.netns import World, open_world, own_network_namespace
+from tests.support.network.netns import World, open_world, own_network_namespace
 
 
 @pytest.fixture

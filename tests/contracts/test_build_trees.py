@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from engine.aggregates.values.ids import Digest
-from engine.build.keys import Selection
-from engine.build.operations import Copy, FileAction, MakeDirectory, MakeFile, NamedUser, Owner, Remove, Symlink, User
-from engine.drivers.linux.storage.build_trees import LinuxBuildTrees
+from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.errors import Fault, PortError
-from engine.reactors.images.commit import EMPTY_TAR
+from engine.llb.keys import Selection
+from engine.llb.operations import Copy, FileAction, MakeDirectory, MakeFile, NamedUser, Owner, Remove, Symlink, User
+from engine.operations.image.commit import EMPTY_TAR
 
 pytestmark = pytest.mark.root
 PARTS = [character * 64 for character in "0123456789abcdef"]

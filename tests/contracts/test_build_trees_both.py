@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import Digest
-from engine.build.keys import Selection
+from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.drivers.ports.build_trees import BuildTrees
 from engine.errors import Fault, PortError
+from engine.llb.keys import Selection
 from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, archive, copy
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
 from tests.simulation.faults import Faults, Gate

@@ -14,22 +14,22 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.cluster_volume import (
+from engine.aggregates.values.swarm.cluster_volume import (
     AccessMode,
     ClusterVolumeSpec,
     CsiVolume,
     MountVolume,
     VolumeSettings,
 )
+from engine.drivers.interfaces.csi import ClusterStorage
+from engine.drivers.interfaces.plugins import Plugin
 from engine.drivers.linux.volume.csi import CsiStorage
 from engine.drivers.plugins.catalog import HostPlugins
-from engine.drivers.ports.csi import ClusterStorage
-from engine.drivers.ports.plugins import Plugin
 from engine.errors import Fault, PortError
 from engine.rpc.messages import encode
 from engine.rpc.proto import csi_pb2 as pb
 from tests.simulation.drivers.csi import PLUGIN, DiskArray, SimulatedStorage
-from tests.support.csi_plugin import PASSWORD, FolderPlugin
+from tests.support.plugins.csi import PASSWORD, FolderPlugin
 
 pytestmark = pytest.mark.root
 SETTINGS = VolumeSettings(

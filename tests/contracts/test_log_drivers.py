@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from engine.aggregates.container.log_options import LogDriver, check_log_options
-from engine.aggregates.decider import Rejected
-from engine.aggregates.values.config import LogConfig
-from engine.drivers.linux.logs.log_driver import LinuxLogDriver
-from engine.drivers.linux.logs.servers import queue, server
-from engine.drivers.linux.logs.table import LOG_DRIVERS
+from engine.aggregates.values.container.config import LogConfig
+from engine.drivers.interfaces.runtime import LogSpec
+from engine.drivers.linux.logging.log_driver import LinuxLogDriver
+from engine.drivers.linux.logging.servers import queue, server
+from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.ports.runtime import LogSpec
+from engine.errors import Rejected
 from tests.support.containers import RuntimeFixture, runtime_fixture
 
 

@@ -10,15 +10,15 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from engine.aggregates.values.cluster import Role
+from engine.aggregates.values.swarm.cluster import Role
 from engine.clock import SystemClock
+from engine.drivers.interfaces.peers import Caller, Credentials, PeerGone, PeerNetwork
 from engine.drivers.linux.peers import TlsNetwork
-from engine.drivers.ports.peers import Caller, Credentials, PeerGone, PeerNetwork
 from engine.errors import PortError
 from engine.peers import certificates
-from tests.peers.test_certificates import IS_CA, brought
-from tests.peers.test_server import HOST, NOW, ROOT, keys_of
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
+from tests.unit.peers.test_certificates import IS_CA, brought
+from tests.unit.peers.test_server import HOST, NOW, ROOT, keys_of
 
 
 @pytest.fixture(params=["tls", "simulated"])

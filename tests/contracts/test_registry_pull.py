@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import Digest
-from engine.aggregates.values.layers import chain_ids
-from engine.aggregates.values.manifest import ImageIndex, Manifest, choose, parse_image_config, parse_manifest
-from engine.aggregates.values.platform import Platform
-from engine.aggregates.values.reference import parse
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.layers import chain_ids
+from engine.aggregates.values.image.manifest import ImageIndex, Manifest, choose, parse_image_config, parse_manifest
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import parse
+from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.drivers.ports.registry import Credentials, Registry
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.errors import Fault, PortError
 from tests.support.images import busybox_image, digest, image_of, layer_of
-from tests.support.registry import TestRegistry, free_port, running_registry
 from tests.support.served_engine import MemoryRegistry
+from tests.support.servers.registry import TestRegistry, free_port, running_registry
 
 
 @pytest.fixture(scope="module")

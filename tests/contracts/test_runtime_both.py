@@ -19,8 +19,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Runtime, Stdio
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.ports.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Runtime, Stdio
 from engine.errors import Fault, PortError
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.faults import Faults, Gate

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.aggregates.values.config import HostConfig
+from engine.aggregates.values.container.config import HostConfig
+from engine.drivers.interfaces.runtime import Stdio
 from engine.drivers.linux.runtime.meter import LinuxMeter
-from engine.drivers.ports.runtime import Stdio
 from engine.errors import Fault, PortError
 from tests.support.containers import Client, RuntimeFixture, cgroups_of, entries, logged, runtime_fixture
 

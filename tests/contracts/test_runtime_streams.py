@@ -8,7 +8,7 @@ import signal
 import pytest
 import trio
 
-from engine.drivers.ports.runtime import Stdio, StreamEnd
+from engine.drivers.interfaces.runtime import Stdio, StreamEnd
 from tests.support.containers import DEADLINE_S, Client, RuntimeFixture, entries, frames, logged
 
 pytestmark = pytest.mark.root

@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import DiffID, Digest
+from engine.drivers.interfaces.storage import Claim, LoadedImage, SavedImage
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.drivers.ports.storage import Claim, LoadedImage, SavedImage
 from engine.errors import Fault, PortError
 from tests.support.images import TestImage, add, digest, image_of, layer_of
 

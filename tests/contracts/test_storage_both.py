@@ -15,11 +15,11 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ContainerID, Digest, VolumeName
-from engine.drivers.linux.storage.folders import LinuxContainerFolders
+from engine.drivers.interfaces.storage import BlobStore, ContainerFolders, LayerStore, RootFilesystems, StorageInventory
+from engine.drivers.interfaces.volume import Volumes
+from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.local import LocalVolumes
-from engine.drivers.ports.storage import BlobStore, ContainerFolders, LayerStore, RootFilesystems, StorageInventory
-from engine.drivers.ports.volume import Volumes
 from engine.errors import Fault, PortError
 from tests.simulation.drivers.storage import (
     SimulatedBlobs,

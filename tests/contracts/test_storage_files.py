@@ -16,10 +16,10 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
-from engine.aggregates.values.layers import chain_ids
+from engine.aggregates.values.image.layers import chain_ids
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.interfaces.storage import Change, FilesMount, FilesRoot
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.drivers.ports.runtime import RootFilesystem
-from engine.drivers.ports.storage import Change, FilesMount, FilesRoot
 from engine.errors import Fault, PortError
 from tests.contracts.test_storage_layers import mounted
 from tests.support.images import busybox_layer, digest, layer_of

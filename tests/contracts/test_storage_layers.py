@@ -17,15 +17,15 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
-from engine.aggregates.values.layers import chain_ids
+from engine.aggregates.values.image.layers import chain_ids
 from engine.config.daemon import ConfigError
+from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.inode_placement import Spreading, region_of
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.workers import new_output_file
-from engine.drivers.ports.runtime import RootFilesystem
 from engine.errors import Fault, PortError
 from tests.support.images import compressed, digest, layer_of
 from tests.support.processes import children

@@ -13,16 +13,16 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume_drivers import PLUGIN
+from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.drivers.interfaces.plugins import Plugin
+from engine.drivers.interfaces.volume import Fill
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
-from engine.drivers.ports.plugins import Plugin
-from engine.drivers.ports.volume import Fill
 from engine.errors import Fault, PortError
-from tests.compat.test_swapped_files import repeating
+from tests.e2e.security.test_swapped_files import repeating
 
 pytestmark = pytest.mark.root
 NAME = VolumeName("sea")

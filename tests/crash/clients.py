@@ -21,7 +21,7 @@ from typing import Any
 from tests.crash.workload import ENDLESS, Workload
 from tests.support.engine import Engine
 from tests.support.images import image_of, layer_of
-from tests.support.registry import TestRegistry
+from tests.support.servers.registry import TestRegistry
 
 STEADY_IMAGE = "busybox:latest"
 PULLED = 3

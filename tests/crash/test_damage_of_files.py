@@ -18,8 +18,8 @@ import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.clock import SystemClock
-from engine.eventlog.application import Application
 from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.write.application import Application
 from tests.crash.test_damage import damage
 from tests.support.engine import Engine, running_engine
 

@@ -20,13 +20,13 @@ import pytest
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from replay.world import World
+from replay.log.world import World
 from tests.crash.clients import STEADY_IMAGE, Client, agree, at_work, keep, one_life, push_images
 from tests.crash.workload import ENDLESS, Workload, check_log
 from tests.support.audit import containers_of, events_of, settled_without_leaks, world_of
 from tests.support.engine import Engine, running_engine
-from tests.support.neighbour_host import standing_in
-from tests.support.registry import running_registry
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 

@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 
-from replay.world import World
+from replay.log.world import World
 from tests.crash.clients import Client, Thing, agree, at_work, one_life
-from tests.drivers.registry.test_client import answer, serving
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
 from tests.support.images import TestImage, image_of, layer_of
-from tests.support.neighbour_host import standing_in
-from tests.support.registry import TestRegistry, running_registry
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import TestRegistry, running_registry
+from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from replay.world import World
-from tests.compat.test_doctor import found
+from replay.log.world import World
+from tests.e2e.daemon.test_doctor import found
 from tests.support.audit import containers_of, settled_without_leaks
 from tests.support.engine import Engine, running_engine
 

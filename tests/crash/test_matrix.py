@@ -29,15 +29,15 @@ from typing import Any, cast
 
 import pytest
 
-from engine.aggregates.build import BuildStepDone
-from replay.verify import verify
+from engine.aggregates.builder.build import BuildStepDone
+from replay.verify.hash_chain import verify
 from tests.crash.points.control import VARIABLE, Control
 from tests.crash.points.nursery import Nursery
 from tests.crash.points.operations import OPERATIONS, Buildx, Call, Place, look, tidy
 from tests.support.audit import TRASH, events_of, settled_without_leaks
 from tests.support.engine import Engine
-from tests.support.neighbour_host import standing_in
-from tests.support.registry import running_registry
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(7200)]
 

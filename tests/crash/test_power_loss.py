@@ -17,7 +17,7 @@ from uuid import uuid4
 
 import pytest
 
-from replay.verify import verify
+from replay.verify.hash_chain import verify
 from tests.support.engine import Engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]

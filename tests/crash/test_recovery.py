@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
-from replay.verify import verify
+from replay.verify.hash_chain import verify
 from tests.crash.workload import ENDLESS, Workload, check_log, runs_of
 from tests.support.audit import events_of, settled_without_leaks
 from tests.support.engine import Engine, running_engine
-from tests.support.registry import tool
+from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
 

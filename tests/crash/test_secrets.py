@@ -13,8 +13,8 @@ import pytest
 
 from tests.support.engine import Engine, running_engine
 from tests.support.images import image_of, layer_of
-from tests.support.neighbour_host import standing_in
-from tests.support.registry import running_registry
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import running_registry
 
 pytestmark = pytest.mark.root
 

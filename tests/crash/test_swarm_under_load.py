@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from replay.verify import verify
+from replay.verify.hash_chain import verify
 from tests.support.engine import Engine
 from tests.support.swarm import Hosts, running_hosts
 

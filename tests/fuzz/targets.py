@@ -15,18 +15,18 @@ import trio
 import trio.testing
 import zstandard
 
-from engine.aggregates.cluster_catalog import EVERY_DECIDER
-from engine.aggregates.decider import Rejected
-from engine.aggregates.values import manifest
-from engine.aggregates.values.platform import Platform
-from engine.drivers.linux.network import dns_server, questions, zones
-from engine.drivers.linux.storage.tar_reader import BLOCK, TarError, TarReader
-from engine.drivers.ports.network import NameRecord
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.values.image import manifest
+from engine.aggregates.values.image.platform import Platform
+from engine.drivers.interfaces.network import NameRecord
+from engine.drivers.linux.network.dns import questions, server, zones
+from engine.drivers.linux.storage.tar.reader import BLOCK, TarError, TarReader
+from engine.errors import Rejected
 from engine.eventlog.archive.segment import MAGIC, SegmentError, SegmentFile, has_stream
 from engine.eventlog.codec import EventCodec, LogError
 from engine.peers import frames, task_frames
 from engine.raft import segments
-from tests.build.dockerfile.support import build_text
+from tests.unit.dockerfile.support import build_text
 
 Target = Callable[[bytes], None]
 CORPUS = Path(__file__).parent / "corpus"
@@ -93,7 +93,7 @@ def dns(data: bytes) -> None:
         query = question.record
     except dnslib.DNSError:
         return
-    if reply := dns_server.answer_from_zones(ZONES, query, 0):
+    if reply := server.answer_from_zones(ZONES, query, 0):
         assert reply.pack()[:2] == data[:2]
 
 

@@ -1,4 +1,4 @@
-"""What the engine gives to AppArmor's parser. tests/compat/test_security_options.py tries it where the kernel has
+"""What the engine gives to AppArmor's parser. tests/e2e/security/test_security_options.py tries it where the kernel has
 AppArmor."""
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux import apparmor
+from engine.drivers.linux.host import apparmor
 
 
 def test_the_default_profile_denies_crypto_sockets() -> None:

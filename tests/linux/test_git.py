@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.git import LinuxRepositories, _host_trees
+from engine.drivers.interfaces.repositories import Checkout, Commit, Repository
 from engine.drivers.linux.sandbox.launcher import Launcher
-from engine.drivers.ports.repositories import Checkout, Commit, Repository
+from engine.drivers.linux.storage.git import LinuxRepositories, _host_trees
 from engine.errors import PortError
 
 pytestmark = pytest.mark.root

@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from engine.aggregates.decider import Rejected
-from engine.aggregates.values.config import HostConfig
-from engine.aggregates.values.selinux import SecurityLabels, labels_of, unused_level
+from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
 from engine.config.daemon import ConfigError
-from engine.drivers.linux.selinux import XATTR, relabel, usual_labels
-from engine.errors import PortError
+from engine.drivers.linux.host.selinux import XATTR, relabel, usual_labels
+from engine.errors import PortError, Rejected
 
 USUAL = SecurityLabels(process="u:r:t:s0", mount="u:o:f:s0")
 

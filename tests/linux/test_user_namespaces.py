@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from engine.aggregates.values.id_map import IdMap, IdRange, joined, outside, table
+from engine.aggregates.values.container.id_map import IdMap, IdRange, joined, outside, table
 from engine.config.daemon import ConfigError
-from engine.drivers.linux import user_namespaces
-from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.linux.host import user_namespaces
+from engine.drivers.linux.supervisor import kernel
 
 
 def test_ranges_follow_each_other_in_the_container() -> None:

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.drivers.linux import user_paths
+from engine.drivers.linux.host import user_paths
 from engine.errors import PortError
-from tests.support.share import mounted_share
+from tests.support.servers.share import mounted_share
 
 pytestmark = pytest.mark.root
 

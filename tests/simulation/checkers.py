@@ -17,18 +17,18 @@ import msgspec
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.container import events as c
+from engine.aggregates.container.exec import ExecExited, ExecStatus
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Recorded
-from engine.aggregates.exec import ExecExited, ExecStatus
-from engine.aggregates.network import EndpointAllocated, EndpointReleased, NetworkStatus
-from engine.aggregates.ports import PortsReleased, PortsReserved
+from engine.aggregates.network.network import EndpointAllocated, EndpointReleased, NetworkStatus
+from engine.aggregates.network.ports import PortsReleased, PortsReserved
 from engine.aggregates.volume import VolumeReferenced, VolumeReleased, VolumeRemoveRequested, VolumeStatus
 from engine.clock import SystemClock
-from engine.eventlog.application import Application
 from engine.eventlog.codec import EventCodec
-from replay.reader import LogReader
-from replay.verify import verify
-from replay.world import World, world_at
+from engine.eventlog.write.application import Application
+from replay.log.reader import LogReader
+from replay.log.world import World, world_at
+from replay.verify.hash_chain import verify
 from tests.simulation.machine import Key, Machine
 from tests.support.audit import ledgers, results_of_steps, unsettled
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from engine.eventlog.recorder import LogRecorder
 from engine.eventlog.sqlite import translated
 from engine.eventlog.vault import Vault
+from engine.eventlog.write.recorder import LogRecorder
 
 SECTOR_BYTES = 512
 HEADER_BYTES = 32

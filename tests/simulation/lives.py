@@ -23,10 +23,10 @@ from typing import Any, cast
 import trio
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.image import AddImage
-from engine.aggregates.values.descriptor import OCI_CONFIG, Descriptor
+from engine.aggregates.image.image import AddImage
 from engine.aggregates.values.ids import Digest, ImageID
-from engine.aggregates.values.platform import Platform
+from engine.aggregates.values.image.descriptor import OCI_CONFIG, Descriptor
+from engine.aggregates.values.image.platform import Platform
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import Peer
 from engine.config.daemon import ConfigError, DaemonConfig

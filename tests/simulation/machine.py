@@ -16,9 +16,9 @@ from random import Random
 
 import trio
 
-from engine.aggregates.values.endpoints import PublishedPort
-from engine.drivers.ports.network import NetworkSpec
-from engine.drivers.ports.runtime import Exit
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.interfaces.runtime import Exit
 from tests.simulation.drivers.csi import SimulatedStorage
 from tests.simulation.drivers.swarm import simulated_swarm_drivers
 

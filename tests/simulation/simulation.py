@@ -24,7 +24,7 @@ import trio.testing
 
 from engine.aggregates.catalog import DRIFT
 from engine.projections.containers import Containers
-from engine.projections.events_feed import EventsFeed
+from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.images import Images
 from engine.projections.networks import Networks

@@ -7,17 +7,17 @@ from pathlib import Path
 import trio
 import trio.testing
 
-from engine.build import operations as op
-from engine.http2 import grpc
-from engine.http2.connection import Connection
-from engine.reactors.build.bridge import SERVICE, status_of
-from engine.reactors.build.control import LINGER_S
-from engine.reactors.build.sessions import SILENCE_S
+from engine.builder.server.bridge import SERVICE, status_of
+from engine.builder.server.control import LINGER_S
+from engine.builder.session.sessions import SILENCE_S
+from engine.llb import operations as op
+from engine.rpc import grpc
+from engine.rpc.http2 import Connection
 from engine.rpc.messages import encode
 from engine.rpc.proto import buildkit_pb2 as pb
-from tests.compat.test_build_protocol import CONTROL, calling, solving, step
+from tests.e2e.builder.test_protocol import CONTROL, calling, solving, step
 from tests.simulation.lives import IMAGE
-from tests.simulation.test_mended import World, play
+from tests.simulation.test_regressions import World, play
 from tests.support.served_engine import CAUSE
 
 

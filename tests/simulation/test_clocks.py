@@ -10,12 +10,12 @@ import pytest
 import trio
 
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.values.health import HealthStatus
+from engine.aggregates.values.container.health import HealthStatus
 from engine.eventlog.archive.keeper import DAY_NS, SteadyTime
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_mended import World, play
+from tests.simulation.test_regressions import World, play
 
 HOUR_NS = 3600 * 10**9
 FAILS = Behaviour(after_s=0.01, code=1)

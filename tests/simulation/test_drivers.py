@@ -9,10 +9,10 @@ from typing import Any, get_type_hints
 import pytest
 import trio
 
-from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.network_plugins import NetworkPlugins
-from engine.drivers.ports.nri import NriPlugins
-from engine.drivers.ports.swarm import SwarmDrivers
+from engine.drivers.interfaces.drivers import Drivers
+from engine.drivers.interfaces.network_plugins import NetworkPlugins
+from engine.drivers.interfaces.nri import NriPlugins
+from engine.drivers.interfaces.swarm import SwarmDrivers
 from tests.simulation.drivers.all_drivers import simulated_drivers
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine

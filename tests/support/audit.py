@@ -19,20 +19,20 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from engine.aggregates.build import BuildStepDone, BuildStepStarted, Step
-from engine.aggregates.build_cache import ResultsDiscarded
+from engine.aggregates.builder.build import BuildStepDone, BuildStepStarted, Step
+from engine.aggregates.builder.cache import ResultsDiscarded
 from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates.container.exec import ExecStatus
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
-from engine.aggregates.exec import ExecStatus
-from engine.aggregates.image import ImageStatus
-from engine.aggregates.network import NetworkStatus
-from engine.aggregates.transfer import TransferStatus
+from engine.aggregates.image.image import ImageStatus
+from engine.aggregates.image.transfer import TransferStatus
+from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.volume import VolumeStatus
 from engine.eventlog.codec import EventCodec
-from replay.reader import LogReader
-from replay.world import World, world_at
+from replay.log.reader import LogReader
+from replay.log.world import World, world_at
 from tests.support.engine import Engine
 from tests.support.processes import content, everybody
 from tests.support.ways import runner_of

@@ -16,13 +16,13 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
-from engine.aggregates.values.config import ContainerConfig, HostConfig
-from engine.aggregates.values.log_files import log_file
-from engine.aggregates.values.log_subject import LogSubject
-from engine.aggregates.values.mounts import MountPoint
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.logging.files import log_file
+from engine.aggregates.values.logging.subject import LogSubject
+from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.seccomp import default_profile
-from engine.drivers.ports.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.oci import spec as oci
 
 PASSWD = "root:x:0:0:root:/root:/bin/sh\nsailor:x:1000:1000::/home/sailor:/bin/sh\n"

@@ -29,7 +29,7 @@ from engine.daemon import stalls
 from tests.support.images import busybox_image
 from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody
-from tests.support.registry import tool
+from tests.support.servers.registry import tool
 
 PATIENCE = float(os.environ.get("ISHMAEL_PATIENCE", "1"))
 """Multiplies every time limit of the tests' engines: an emulated machine is several times slower."""

@@ -11,8 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from engine.aggregates.cluster_catalog import EVERY_DECIDER
-from engine.aggregates.decider import Cause, Command, Decider, Event, Reason, Recorded, Rejected
+from engine.aggregates.decider import Cause, Command, Decider, Event, Recorded
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.errors import Reason, Rejected
 from engine.eventlog.codec import EventCodec
 
 CAUSE = Cause(actor="uid=0 gid=0 pid=1 exe=/usr/bin/docker", correlation="req-1")

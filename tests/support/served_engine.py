@@ -16,39 +16,41 @@ import trio
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import Digest, VolumeName
-from engine.aggregates.values.network_drivers import DOCKERS, NetworkDriver
-from engine.aggregates.values.platform import Platform
-from engine.aggregates.values.reference import Reference
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import Reference
+from engine.aggregates.values.network.drivers import DOCKERS, NetworkDriver
 from engine.api.http.app import EngineApp
 from engine.api.operations.disk_usage import Sizes
-from engine.api.routes import disk_usage, image_transfers, images, networks, registry, volumes
+from engine.api.routes import networks, volumes
+from engine.api.routes.image import images, registry, transfers
+from engine.api.routes.system import disk_usage
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
-from engine.drivers.linux.devices import LinuxHostDevices
+from engine.drivers.interfaces.network import NetworkInventory, NetworkSpec
+from engine.drivers.interfaces.registry import Credentials, RemoteManifest, SearchResult
+from engine.drivers.linux.host.devices import LinuxHostDevices
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.plugins.catalog import HostPlugins
-from engine.drivers.ports.network import NetworkInventory, NetworkSpec
-from engine.drivers.ports.registry import Credentials, RemoteManifest, SearchResult
 from engine.entropy import SystemEntropy
 from engine.errors import Fault, PortError
-from engine.eventlog.application import Application
 from engine.eventlog.vault import Vault
+from engine.eventlog.write.application import Application
+from engine.operations.container.volume_mounts import VolumeMounts
+from engine.operations.context import ReactorContext
+from engine.operations.image.facade import Images
 from engine.projections.containers import Containers
-from engine.projections.events_feed import EventsFeed
+from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.images import Images as ImagesView
 from engine.projections.networks import Networks as NetworksView
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes as VolumesView
-from engine.reactors.base import ReactorContext
-from engine.reactors.containers.volume_mounts import VolumeMounts
-from engine.reactors.images.service import Images
-from engine.reactors.networks.reactor import NetworkReactor
-from engine.reactors.volumes import VolumeReactor
-from tests.api.harness import Served, context, served
+from engine.reactors.network.reactor import NetworkReactor
+from engine.reactors.volume import VolumeReactor
 from tests.support.images import TestImage, digest
+from tests.unit.api.harness import Served, context, served
 
 HOST = Platform(os="linux", architecture="amd64")
 CAUSE = Cause(actor="test", correlation="test")
@@ -368,7 +370,7 @@ async def running_engine(
             )
 
             def register(app: EngineApp) -> None:
-                for routes in (images, image_transfers, networks, volumes, registry, disk_usage):
+                for routes in (images, transfers, networks, volumes, registry, disk_usage):
                     app.register_blueprint(routes.blueprint(given))
                 if also is not None:
                     also(app, given)

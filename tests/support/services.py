@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import quote
 
 from tests.support.engine import Engine
-from tests.support.neighbour_host import standing_in
+from tests.support.network.neighbour_host import standing_in
 from tests.support.swarm import Hosts
 
 WEB = r"""mkdir -p /tmp/cgi-bin; cd /tmp

@@ -1,4 +1,4 @@
-"""Generates valid and invalid requests from the API's specification (tests/api/operations-v1.53.json).
+"""Generates valid and invalid requests from the API's specification (tests/unit/api/operations-v1.53.json).
 
 Owns: the requests. Does not know: the expected responses.
 
@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from tests.support.hints import HINTS, NUMBERS, PLACES, WORDS
 
-TABLE = json.loads((Path(__file__).parents[1] / "api" / "operations-v1.53.json").read_text())
+TABLE = json.loads((Path(__file__).parents[1] / "unit/api" / "operations-v1.53.json").read_text())
 DEFINITIONS: dict[str, Any] = TABLE["definitions"]
 
 

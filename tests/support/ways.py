@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from engine.drivers.linux.runtime.supervisor.runner import PROGRAM, SWITCH
+from engine.drivers.linux.supervisor.runner.client import PROGRAM, SWITCH
 from tests.support.engine import Engine
 from tests.support.processes import everybody
 

@@ -16,10 +16,11 @@ from engine.aggregates.container.lifecycle import ALIVE, STARTABLE, Status
 from engine.aggregates.container.reports import Events, ReportCommand, report, thawed
 from engine.aggregates.container.resource_rules import update_conflict
 from engine.aggregates.container.state import ContainerState, evolve, initial, terminal
-from engine.aggregates.decider import Decider, Reason, Rejected
-from engine.aggregates.values.config import RestartPolicy
-from engine.aggregates.values.endpoints import NetworkAttachment
-from engine.aggregates.values.signals import SIGKILL, SIGTERM, parse_signal
+from engine.aggregates.decider import Decider
+from engine.aggregates.values.container.config import RestartPolicy
+from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.errors import Reason, Rejected
 
 UPDATE_UNDER_WAY = "another update is under way"
 HOST_NETWORK_IS_FIXED = "cannot disconnect container from host network - container was created in host network mode"

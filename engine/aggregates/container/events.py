@@ -9,15 +9,15 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from engine.aggregates.decider import Event, Retention
-from engine.aggregates.values.checkpoint import Checkpoint
-from engine.aggregates.values.config import ContainerConfig, HostConfig, Resources, RestartPolicy
-from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
-from engine.aggregates.values.health import HealthResult, HealthStatus
+from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.health import HealthResult, HealthStatus
+from engine.aggregates.values.container.links import Link
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ImageID
-from engine.aggregates.values.links import Link
-from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.sealed import EncryptedValue
-from engine.aggregates.values.selinux import SecurityLabels
+from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):

@@ -1,6 +1,6 @@
 """The table of log drivers and the options that each takes (LOG-01..06), with moby's error messages.
 
-A driver that is not Docker's brings its own record (drivers/linux/logs/table.py). Source: moby daemon/logger/*/:
+A driver that is not Docker's brings its own record (drivers/linux/logging/table.py). Source: moby daemon/logger/*/:
 ValidateLogOpt and the checks of the constructors. This engine runs the latter at create, so that they cannot fail at a
 start.
 """
@@ -11,13 +11,19 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import go_values as go
-from engine.aggregates.values import regexp
-from engine.aggregates.values.config import LogConfig
-from engine.aggregates.values.log_servers import SYSLOG_FORMATS, facility, fluentd_server, gelf_server, syslog_server
-from engine.aggregates.values.log_services import check_awslogs, check_splunk
-from engine.aggregates.values.patterns import compiled
+from engine.aggregates.values.container.config import LogConfig
+from engine.aggregates.values.logging.servers import (
+    SYSLOG_FORMATS,
+    facility,
+    fluentd_server,
+    gelf_server,
+    syslog_server,
+)
+from engine.aggregates.values.logging.services import check_awslogs, check_splunk
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.gocompat import strconv as go
+from engine.gocompat.regexp_limits import compiled
 
 Options = Mapping[str, str]
 

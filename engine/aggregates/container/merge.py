@@ -6,9 +6,9 @@ import posixpath
 
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import ContainerConfig, HealthConfig
-from engine.aggregates.values.ports import check_image_ranges
+from engine.aggregates.values.container.config import ContainerConfig, HealthConfig
+from engine.aggregates.values.network.ports import check_image_ranges
+from engine.errors import Reason, Rejected
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import BindOptions, ContainerConfig, HostConfig, Mount
+from engine.aggregates.values.container.config import BindOptions, ContainerConfig, HostConfig, Mount
+from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME
-from engine.aggregates.values.mounts import MountPoint
+from engine.errors import Reason, Rejected
 
 PROPAGATIONS = frozenset({"private", "rprivate", "slave", "rslave", "shared", "rshared"})
 TMPFS_FLAGS = frozenset(

@@ -14,7 +14,7 @@ from engine.aggregates.container.lifecycle import ALIVE, Status
 from engine.aggregates.container.restart import next_delay_ms, wants_restart
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event
-from engine.aggregates.values.signals import SIGKILL
+from engine.aggregates.values.container.signals import SIGKILL
 
 Events = tuple[Event, ...]
 UNEXECUTABLE = 128

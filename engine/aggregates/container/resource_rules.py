@@ -12,9 +12,9 @@ from typing import Any, Generic, NoReturn, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import Resources
-from engine.aggregates.values.cpusets import numbers, ranges
+from engine.aggregates.values.container.config import Resources
+from engine.aggregates.values.container.cpusets import numbers, ranges
+from engine.errors import Reason, Rejected
 
 MEMORY_MIN = 6 << 20
 

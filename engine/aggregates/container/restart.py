@@ -6,7 +6,7 @@ process ran for at least ten seconds.
 
 from __future__ import annotations
 
-from engine.aggregates.values.config import RestartPolicy
+from engine.aggregates.values.container.config import RestartPolicy
 
 DELAY_MS_MIN = 100
 DELAY_MS_MAX = 60_000

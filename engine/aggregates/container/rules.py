@@ -13,16 +13,17 @@ import msgspec
 
 from engine.aggregates.container.log_options import DRIVERS, LogDriver
 from engine.aggregates.container.resource_rules import ResourceFacts, admitted
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import capabilities, console, volume_drivers
-from engine.aggregates.values.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
-from engine.aggregates.values.etc_files import parse_extra_host
-from engine.aggregates.values.security import FALSE, TRUE
-from engine.aggregates.values.selinux import SecurityLabels
-from engine.aggregates.values.signals import parse_signal
-from engine.aggregates.values.subnet import parse_address, parse_mac_address
-from engine.aggregates.values.sysctls import dotted, sysctl_path
-from engine.aggregates.values.volume_drivers import VolumeDriver
+from engine.aggregates.values.container import capabilities, console
+from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
+from engine.aggregates.values.container.etc_files import parse_extra_host
+from engine.aggregates.values.container.security import FALSE, TRUE
+from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.signals import parse_signal
+from engine.aggregates.values.container.sysctls import dotted, sysctl_path
+from engine.aggregates.values.network.subnet import parse_address, parse_mac_address
+from engine.aggregates.values.volume import drivers as volume_drivers
+from engine.aggregates.values.volume.drivers import VolumeDriver
+from engine.errors import Reason, Rejected
 
 HEALTH_NS_MIN = 1_000_000
 MOUNTS_MAX = 2048
@@ -247,7 +248,7 @@ def _check_security(host: HostConfig) -> None:
             case "systempaths" if value == "unconfined":
                 continue
             case "label" if value:
-                # values/selinux.py checks them. Without --selinux-enabled they have no effect, as in dockerd.
+                # container/selinux.py checks them. Without --selinux-enabled they have no effect, as in dockerd.
                 continue
             case _:
                 _invalid(f'invalid --security-opt {2 if separator else 1}: "{option}"')

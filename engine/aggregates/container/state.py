@@ -10,16 +10,16 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import ALIVE, Status, next_status
-from engine.aggregates.values.checkpoint import Checkpoint
-from engine.aggregates.values.config import ContainerConfig, HostConfig, Resources, RestartPolicy
-from engine.aggregates.values.endpoints import Endpoint, NetworkAttachment, PublishedPort
-from engine.aggregates.values.health import Health, HealthStatus
+from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.health import Health, HealthStatus
+from engine.aggregates.values.container.links import Link
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
-from engine.aggregates.values.links import Link
-from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.sealed import Decrypt, EncryptedValue
-from engine.aggregates.values.selinux import SecurityLabels
-from engine.aggregates.values.volume_secrets import joined_mounts
+from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.aggregates.values.volume.secrets import joined_mounts
 
 HEALTH_LOG_LENGTH = 5
 STOP_TIMEOUT_MAX_S = 1_000_000_000

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NewType
 
-from engine.aggregates.values import regexp
+from engine.gocompat import regexp
 
 ContainerID = NewType("ContainerID", str)
 NetworkID = NewType("NetworkID", str)

@@ -13,8 +13,7 @@ from contextlib import asynccontextmanager
 
 from quart import Response
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.refusal import Refusal
+from engine.aggregates.system.refusal import Refusal
 from engine.api.actions import PING, further_action
 from engine.api.authorization import plugins
 from engine.api.context import ApiContext
@@ -27,8 +26,8 @@ from engine.api.params import cause_of
 from engine.api.risks import RISKS, warnings_of
 from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.drivers.ports.plugins import AUTHORIZATION
-from engine.errors import PortError
+from engine.drivers.interfaces.plugins import AUTHORIZATION
+from engine.errors import PortError, Reason, Rejected
 
 logger = logging.getLogger("ishmael.authorization")
 

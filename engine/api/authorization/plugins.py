@@ -17,11 +17,10 @@ from quart import Response
 from quart.wrappers.response import DataBody
 from werkzeug.datastructures import Headers
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.api.http.json_bodies import is_json
 from engine.api.http.request import WHOLE_BODY_BYTES_MAX, EngineRequest
-from engine.drivers.ports.plugins import Answer, Plugins
-from engine.errors import PortError
+from engine.drivers.interfaces.plugins import Answer, Plugins
+from engine.errors import PortError, Reason, Rejected
 
 REQUEST, RESPONSE = "AuthZPlugin.AuthZReq", "AuthZPlugin.AuthZRes"
 _CREDENTIALS = frozenset({"authorization", "x-registry-auth", "x-registry-config"})

@@ -1,6 +1,6 @@
 """The engine's Quart application: versions in the path, Docker's headers and errors, bodies with back-pressure.
 
-Owns what applies to every request. The routes are blueprints (engine/api/routes), which engine/api/front.py registers.
+Owns what applies to every request. The routes are blueprints (engine/api/routes), which engine/api/app.py registers.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from quart_trio.asgi import TrioASGIHTTPConnection
 from werkzeug.exceptions import NotFound
 from werkzeug.routing import MapAdapter
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.api.http import browsers, errors, targets, versions
 from engine.api.http.peer import correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
+from engine.errors import Reason, Rejected
 
 Route = Callable[[], Awaitable[Response]]
 Middleware = Callable[[EngineRequest, Route], Awaitable[Response]]

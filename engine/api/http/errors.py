@@ -13,10 +13,9 @@ import msgspec
 from quart import Response
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.api.http.responses import empty, json_response
-from engine.bulkhead import Bulkhead
-from engine.errors import Fault, PortError
+from engine.concurrency.bulkhead import Bulkhead
+from engine.errors import Fault, PortError, Reason, Rejected
 
 log = logging.getLogger(__name__)
 bugs = Bulkhead("a request")

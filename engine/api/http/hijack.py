@@ -45,7 +45,7 @@ class Hijacked:
         self.early_input = early_input
         """Data that the client sent after its request, which is the beginning of its input."""
         self.listening = True
-        """Whether data can be sent without waiting for the client to read the headers; see supervisor/clients.py."""
+        """Whether data can be sent without waiting for the client to read the headers; see copier/clients.py."""
 
     @property
     def fd(self) -> int:

@@ -16,8 +16,8 @@ import trio
 
 from engine.api.http.errors import log_interruption
 from engine.api.http.protocols import HEADERS_MAX, Client, Server, memory_of
-from engine.http2.connection import Connection, Gone, Stream
-from engine.sockets.quotas import Slot
+from engine.concurrency.quotas import Slot
+from engine.rpc.http2 import Connection, Gone, Stream
 
 _ONLY_HTTP1 = (b"connection", b"transfer-encoding", b"keep-alive", b"upgrade")
 CONNECTION_BYTES, STREAM_BYTES = 64 << 10, 32 << 10

@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import regexp
-from engine.aggregates.values.go_json import fold
 from engine.api.http.request import EngineRequest
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.gocompat.json_matching import fold
 
 T = TypeVar("T")
 

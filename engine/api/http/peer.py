@@ -12,9 +12,9 @@ import struct
 from collections.abc import Iterable
 from typing import Any
 
-from engine.aggregates.values import regexp
 from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
+from engine.gocompat import regexp
 from engine.printable import printable
 
 SO_PEERGROUPS = 59

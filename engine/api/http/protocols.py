@@ -36,10 +36,10 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ASGIReceiveEvent, ASGISendEvent, ConnectionState, Scope
 from hypercorn.utils import parse_socket_addr
 
-from engine.aggregates.values import regexp
 from engine.api.http.app import EngineApp
 from engine.api.http.errors import log_interruption
 from engine.errors import Fault, PortError
+from engine.gocompat import regexp
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _ABSOLUTE = regexp.compile(r"(?i)https?://[^/?#]*")

@@ -21,7 +21,7 @@ from engine.api.actions import UNKNOWN, action_of
 from engine.api.http.errors import TOO_MUCH_MEMORY
 from engine.api.http.peer import Peer
 from engine.api.http.versions import ApiVersion
-from engine.sockets.quotas import Charge, Slot
+from engine.concurrency.quotas import Charge, Slot
 
 BODY_UNREAD_BYTES_MAX = 1 << 20
 WHOLE_BODY_BYTES_MAX = 4 << 20

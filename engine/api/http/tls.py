@@ -19,9 +19,9 @@ from cryptography import x509
 
 from engine.api.http.connection import LINGER_S, READ_BYTES
 from engine.api.http.peer import Peer
+from engine.concurrency.quotas import client_of
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.sockets.quotas import client_of
-from engine.sockets.tls_stream import TlsStream
+from engine.tls.stream import TlsStream
 
 logger = logging.getLogger("ishmael.tls")
 HANDSHAKE_S = 10.0

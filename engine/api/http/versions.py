@@ -5,8 +5,8 @@ Each route handles the differences between versions itself, with `request.api_ve
 
 from __future__ import annotations
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values import regexp
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
 
 ENGINE_VERSION = "0.1.0"
 DOCKER_VERSION = "29.8.0+ishmael"

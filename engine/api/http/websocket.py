@@ -18,10 +18,10 @@ from wsproto.events import AcceptConnection, BytesMessage, CloseConnection, Ping
 from wsproto.events import Request as Handshake
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.api.http.hijack import Hijacked, hijack
 from engine.api.http.request import EngineRequest
 from engine.api.http.versions import COMMON_HEADERS
+from engine.errors import Reason, Rejected
 
 BINARY_SINCE = (1, 28)
 """Older clients get text frames. Source: moby container_routes.go."""

@@ -7,10 +7,10 @@ from typing import TypeVar
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import ImageState
+from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.ids import Digest
 from engine.api.context import ApiContext
+from engine.errors import Reason, Rejected
 
 PREDICATE_TYPE = "in-toto.io/predicate-type"
 STATEMENT_BYTES_MAX = 80 << 20

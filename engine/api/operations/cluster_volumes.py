@@ -6,27 +6,27 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.cluster_catalog import CLUSTER_VOLUME
-from engine.aggregates.cluster_volume import (
+from engine.aggregates.decider import Command
+from engine.aggregates.swarm.catalog import CLUSTER_VOLUME
+from engine.aggregates.swarm.volume import (
     ClusterVolumeState,
     CreateClusterVolume,
     RemoveClusterVolume,
     UpdateClusterVolume,
 )
-from engine.aggregates.decider import Command, Reason, Rejected
-from engine.aggregates.values.cluster import ID_BYTES, new_id
-from engine.aggregates.values.cluster_volume import ClusterVolumeSpec, VolumeSettings
-from engine.aggregates.values.config import Value
+from engine.aggregates.values.container.config import Value
+from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
+from engine.aggregates.values.swarm.cluster_volume import ClusterVolumeSpec, VolumeSettings
 from engine.api.context import ApiContext, SwarmManager
 from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body, decode_json
 from engine.api.http.request import request
 from engine.api.params import cause_of
-from engine.api.shapes.swarm import meta
-from engine.api.shapes.volumes import CreateVolumeBody
-from engine.errors import PortError
-from engine.planning.services.specs import require
-from engine.planning.services.volume_requests import checked_availability, create_cluster_volume, forget_cluster_volume
+from engine.api.serializers.swarm import meta
+from engine.api.serializers.volumes import CreateVolumeBody
+from engine.errors import PortError, Reason, Rejected
+from engine.planning.swarm.specs import require
+from engine.planning.swarm.volume_requests import checked_availability, create_cluster_volume, forget_cluster_volume
 
 PLUGIN_S = 10.0
 """A removal waits this long for the plugin, so that the name is free afterwards. Then it goes on in the background."""

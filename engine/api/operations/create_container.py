@@ -1,6 +1,6 @@
 """Creates a container: from the request to one transaction, with image, plan, secrets and name.
 
-Owns the order of these steps. planning/containers.py makes the plan without I/O, and nothing here uses the kernel.
+Owns the order of these steps. container/create.py makes the plan without I/O, and nothing here uses the kernel.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.log_options import split_secrets
 from engine.aggregates.container.merge import merge
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.image import ImageState
-from engine.aggregates.refusal import CREATE_CONTAINER, Refusal
-from engine.aggregates.values.config import ContainerConfig, HostConfig, NetworkingConfig
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, NetworkingConfig
+from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import ContainerID, VolumeName, short
-from engine.aggregates.values.mounts import MountPoint
-from engine.aggregates.values.platform import fallbacks
-from engine.aggregates.values.platform import parse as parse_platform
-from engine.aggregates.values.volume_secrets import masked, split_mounts
+from engine.aggregates.values.image.platform import fallbacks
+from engine.aggregates.values.image.platform import parse as parse_platform
+from engine.aggregates.values.volume.secrets import masked, split_mounts
 from engine.aggregates.volume import CreateVolume
 from engine.api.context import ApiContext
 from engine.api.creation_networks import networks_as_meant
@@ -35,11 +35,12 @@ from engine.api.operations import create_versions, plugin_drivers, volume_secret
 from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
-from engine.errors import PortError
+from engine.errors import PortError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
-from engine.planning import random_names, transactions
-from engine.planning.containers import NewContainers, Plan, Request, checked_name, volumes_of
-from engine.planning.volumes import mount_options
+from engine.planning import transactions
+from engine.planning.container import random_names
+from engine.planning.container.create import NewContainers, Plan, Request, checked_name, volumes_of
+from engine.planning.volume import mount_options
 
 PLATFORM_SINCE = (1, 41)
 

@@ -13,17 +13,17 @@ from contextlib import asynccontextmanager
 import trio
 
 from engine.aggregates.catalog import NETWORK
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.names import NameKind, ReserveName
-from engine.aggregates.network import CreateNetwork, NetworkState, NetworkStatus
+from engine.aggregates.decider import Cause
+from engine.aggregates.network.network import CreateNetwork, NetworkState, NetworkStatus
+from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
 from engine.api.context import ApiContext
 from engine.api.http.streaming import unaborted
-from engine.drivers.ports.drivers import network_drivers
-from engine.errors import Fault, PortError
+from engine.drivers.interfaces.drivers import network_drivers
+from engine.errors import Fault, PortError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_settings
-from engine.planning.network_requests import CreateNetworkBody
-from engine.planning.networks import NewNetworks
+from engine.planning.network.create import NewNetworks
+from engine.planning.network.requests import CreateNetworkBody
 
 SETTLE_DEADLINE_S = 60.0
 """A bridge is created in milliseconds. If it takes longer than this, the request fails."""

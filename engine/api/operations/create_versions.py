@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
-from engine.aggregates.values.mounts import MountPoint
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
+from engine.aggregates.values.container.mounts import MountPoint
 from engine.api.http.versions import ApiVersion
+from engine.errors import Reason, Rejected
 
 OPTIONS = (("VolumeOptions", "volume"), ("BindOptions", "bind"), ("TmpfsOptions", "tmpfs"), ("ImageOptions", "image"))
 

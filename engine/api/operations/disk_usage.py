@@ -18,8 +18,8 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ChainID, ContainerID, VolumeName
 from engine.aggregates.volume import VolumeState, VolumeStatus
-from engine.drivers.ports.storage import LayerStore, RootFilesystems
-from engine.drivers.ports.volume import Volumes
+from engine.drivers.interfaces.storage import LayerStore, RootFilesystems
+from engine.drivers.interfaces.volume import Volumes
 from engine.errors import PortError
 from engine.projections.views import Views
 

@@ -6,10 +6,10 @@ from contextlib import AsyncExitStack
 
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.values.config import EndpointConfig, NetworkingConfig
+from engine.aggregates.values.container.config import EndpointConfig, NetworkingConfig
 from engine.api.context import ApiContext
-from engine.planning.containers import Request
+from engine.errors import Reason, Rejected
+from engine.planning.container.create import Request
 
 
 async def swarm_endpoints(

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import msgspec
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import ImageState
-from engine.aggregates.values import platform as platforms
-from engine.aggregates.values.platform import Platform
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.values.image import platform as platforms
+from engine.aggregates.values.image.platform import Platform
 from engine.api.context import ApiContext
+from engine.errors import Reason, Rejected
 
 
 class _PlatformParameter(msgspec.Struct, frozen=True):

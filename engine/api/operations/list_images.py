@@ -11,19 +11,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Reason, Rejected
-from engine.aggregates.image import ImageState, ImageStatus
-from engine.aggregates.values import patterns, regexp
-from engine.aggregates.values.manifest import descriptor
-from engine.aggregates.values.reference import parse
+from engine.aggregates.image.image import ImageState, ImageStatus
+from engine.aggregates.values.image.manifest import descriptor
+from engine.aggregates.values.image.reference import parse
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.versions import ApiVersion
 from engine.api.operations.image_platforms import find
 from engine.api.operations.prune import prune_label_match
-from engine.api.shapes import image_manifests
-from engine.api.shapes import images as shapes
-from engine.api.timestamps import timestamp_ns
+from engine.api.serializers import image_manifests
+from engine.api.serializers import images as shapes
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp, regexp_limits
+from engine.gocompat.timestamps import timestamp_ns
 
 LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "reference", "until"})
 _WILDCARDS = frozenset("*?[\\")
@@ -126,16 +126,16 @@ def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
     literals = {glob for glob in globs if _WILDCARDS.isdisjoint(glob)}
     wild = [glob for glob in globs if glob not in literals]
     too_large = Rejected(Reason.INVALID, "invalid filter 'reference': too many or too large patterns")
-    if sum(map(len, wild)) > patterns.PATTERNS_LENGTH_MAX:
+    if sum(map(len, wild)) > regexp_limits.PATTERNS_LENGTH_MAX:
         raise too_large
     try:
-        expressions = patterns.all_compiled([_expression_of(glob) for glob in wild]).values()
+        expressions = regexp_limits.all_compiled([_expression_of(glob) for glob in wild]).values()
     except regexp.PatternTooLargeError as error:
         raise too_large from error
     except regexp.PatternError as error:
         raise Rejected(Reason.INVALID, "syntax error in pattern") from error
 
-    budget = patterns.SearchBudget()
+    budget = regexp_limits.SearchBudget()
 
     def matches(name: str) -> bool:
         reference = parse(name)

@@ -9,10 +9,10 @@ from __future__ import annotations
 import logging
 
 from engine.aggregates.container.commands import NoteContainer
-from engine.aggregates.decider import Cause, Rejected
+from engine.aggregates.decider import Cause
 from engine.aggregates.values.ids import ContainerID
 from engine.api.context import ApiContext
-from engine.errors import PortError
+from engine.errors import PortError, Rejected
 
 logger = logging.getLogger("ishmael.notes")
 

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from engine.aggregates.container.log_options import LogDriver
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Cause
-from engine.aggregates.values.config import HostConfig
+from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
-from engine.aggregates.values.volume_drivers import PLUGIN, of_plugin
+from engine.aggregates.values.volume.drivers import PLUGIN, of_plugin
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.api.context import ApiContext
-from engine.drivers.ports.plugins import LOG, VOLUME, Answer, VolumeAnswer, exists
+from engine.drivers.interfaces.plugins import LOG, VOLUME, Answer, VolumeAnswer, exists
 from engine.errors import PortError
 
 

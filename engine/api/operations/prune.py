@@ -10,11 +10,12 @@ from contextlib import contextmanager
 
 import trio
 
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.prune import ReportPruned
-from engine.api import timestamps
+from engine.aggregates.decider import Cause
+from engine.aggregates.system.prune import ReportPruned
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
+from engine.errors import Reason, Rejected
+from engine.gocompat import timestamps
 
 PRUNE_FILTERS = frozenset({"until", "label", "label!"})
 

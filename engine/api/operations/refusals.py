@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.refusal import Refusal, ReportRefusal
+from engine.aggregates.system.refusal import Refusal, ReportRefusal
 from engine.api.context import ApiContext
 from engine.errors import PortError
 from engine.printable import printable, without_password

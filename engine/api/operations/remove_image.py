@@ -1,4 +1,4 @@
-"""`docker rmi` (IMG-12): executes the plan of planning/image_removal.py, and waits for the outcome.
+"""`docker rmi` (IMG-12): executes the plan of planning/image/removal.py, and waits for the outcome.
 
 The images reactor discards the content. Source: moby daemon/images/image_delete.go.
 """
@@ -12,12 +12,13 @@ from typing import Any, cast
 import trio
 
 from engine.aggregates.catalog import IMAGE
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.image import ImageRemoved, ImageState
-from engine.aggregates.values.platform import Platform
-from engine.aggregates.values.reference import parse
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageRemoved, ImageState
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import parse
 from engine.api.context import ApiContext
-from engine.planning.image_removal import Removal, RemovalPlans, names_of
+from engine.errors import Reason, Rejected
+from engine.planning.image.removal import Removal, RemovalPlans, names_of
 
 Record = dict[str, str]
 """`{"Untagged": name}` or `{"Deleted": id}`."""

@@ -10,31 +10,31 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.cluster_catalog import SERVICE
 from engine.aggregates.container.log_options import split_secrets
-from engine.aggregates.decider import Cause, Command, Reason, Rejected
-from engine.aggregates.names import NameKind, ReleaseName, ReserveName
-from engine.aggregates.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
-from engine.aggregates.task import Phase, TaskState
-from engine.aggregates.values import network_secrets
-from engine.aggregates.values.cluster import ID_BYTES, new_id
-from engine.aggregates.values.reference import parse
-from engine.aggregates.values.sealed import EncryptedValue
-from engine.aggregates.values.service import Revision, ServiceID, ServiceSpec
-from engine.aggregates.values.volume_secrets import split_mounts
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.swarm.catalog import SERVICE
+from engine.aggregates.swarm.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
+from engine.aggregates.swarm.task import Phase, TaskState
+from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.network import secrets
+from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
+from engine.aggregates.values.swarm.service import Revision, ServiceID, ServiceSpec
+from engine.aggregates.values.volume.secrets import split_mounts
 from engine.api.context import ApiContext, SwarmManager
 from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import EngineRequest
 from engine.api.params import Query, cause_of, forgiven_credentials
-from engine.api.shapes.services import ServiceShapes, Shape, desired_state, node_of
-from engine.api.shapes.swarm import matches_labels
-from engine.errors import PortError
-from engine.planning import random_names
-from engine.planning.services.draft import Freshness
-from engine.planning.services.networks import NODE_NETWORKS
-from engine.planning.services.references import resolved_spec
-from engine.planning.services.specs import checked_spec
+from engine.api.serializers.services import ServiceShapes, Shape, desired_state, node_of
+from engine.api.serializers.swarm import matches_labels
+from engine.errors import PortError, Reason, Rejected
+from engine.planning.container import random_names
+from engine.planning.swarm.networks import NODE_NETWORKS
+from engine.planning.swarm.orchestration.draft import Freshness
+from engine.planning.swarm.references import resolved_spec
+from engine.planning.swarm.specs import checked_spec
 
 DESIRED_STATES = frozenset({"new", "accepted", *(phase.value for phase in Phase)})
 PLANNED_S = 1.0
@@ -197,7 +197,7 @@ class ServiceOperations:
         if mount_secrets:
             spec = spec.with_container(replace(spec.container, mounts=mounts))
         network_options = [network.driver_opts for network in spec.task_template.networks]
-        public_options = [network_secrets.masked(options) for options in network_options]
+        public_options = [secrets.masked(options) for options in network_options]
         spec = spec.with_network_options(public_options)
         return Revision(
             spec=(spec.with_log_options(public) if secret else spec).with_env(()),

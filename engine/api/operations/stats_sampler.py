@@ -16,9 +16,9 @@ import trio
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ContainerID
-from engine.api.shapes.stats import Reading, stats_document
-from engine.drivers.ports.host import Host
-from engine.drivers.ports.runtime import Meter
+from engine.api.serializers.stats import Reading, stats_document
+from engine.drivers.interfaces.host import Host
+from engine.drivers.interfaces.runtime import Meter
 from engine.projections.containers import Containers
 
 INTERVAL_S = 1.0

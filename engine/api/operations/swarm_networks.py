@@ -5,21 +5,21 @@ from __future__ import annotations
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.cluster_catalog import SWARM_NETWORK
-from engine.aggregates.decider import Cause, Command, Reason, Rejected
-from engine.aggregates.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.swarm_network import CreateSwarmNetwork, SwarmNetworkState
-from engine.aggregates.values.cluster import ID_BYTES, new_id
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
+from engine.aggregates.swarm.catalog import SWARM_NETWORK
+from engine.aggregates.swarm.network import CreateSwarmNetwork, SwarmNetworkState
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
 from engine.api.context import ApiContext, SwarmManager
-from engine.drivers.ports.drivers import network_drivers
-from engine.errors import PortError
-from engine.planning import config_networks, ipam
-from engine.planning.network_requests import CreateNetworkBody
-from engine.planning.networks import PREDEFINED_NAMES
-from engine.planning.services.allocator import taken_addresses
-from engine.planning.services.networks import NODE_NETWORKS, create_swarm_network, data_address, remove_swarm_network
+from engine.drivers.interfaces.drivers import network_drivers
+from engine.errors import PortError, Reason, Rejected
+from engine.planning.network import config_networks, ipam
+from engine.planning.network.create import PREDEFINED_NAMES
+from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.swarm.networks import NODE_NETWORKS, create_swarm_network, data_address, remove_swarm_network
+from engine.planning.swarm.orchestration.allocator import taken_addresses
 
 ATTEMPTS = 20
 REPORTS_S = 2.0

@@ -1,6 +1,6 @@
 """Encrypts the secret options of new volumes before their commands are executed.
 
-Each such volume has a key of its own, which is erased with it (reactors/containers/key_erasure.py). The key's owner is
+Each such volume has a key of its own, which is erased with it (reactors/container/key_erasure.py). The key's owner is
 random, because a volume's name can be used again before that has happened.
 """
 
@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import VOLUME
-from engine.aggregates.values.volume_secrets import VolumeSecrets, masked
+from engine.aggregates.values.volume.secrets import VolumeSecrets, masked
 from engine.aggregates.volume import CreateVolume
 from engine.api.context import ApiContext
 

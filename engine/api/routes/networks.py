@@ -13,17 +13,12 @@ from quart import Blueprint, Response
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.commands import ConnectContainer, DisconnectContainer
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Cause, Reason, Rejected
-from engine.aggregates.network import (
-    NetworkState,
-    NetworkStatus,
-    ReleaseEndpoint,
-    RemoveNetwork,
-)
-from engine.aggregates.values.config import EndpointConfig
-from engine.aggregates.values.endpoints import NetworkAttachment
+from engine.aggregates.decider import Cause
+from engine.aggregates.network.network import NetworkState, NetworkStatus, ReleaseEndpoint, RemoveNetwork
+from engine.aggregates.values.container.config import EndpointConfig
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.network_drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
@@ -34,14 +29,15 @@ from engine.api.operations.guests import swarm_endpoints
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
 from engine.api.operations.wait_settled import at_rest
 from engine.api.params import Query, cause_of
-from engine.api.routes.swarm import current
-from engine.api.shapes import networks as shapes
-from engine.drivers.ports.drivers import network_drivers
-from engine.errors import PortError
+from engine.api.routes.swarm.swarm import current
+from engine.api.serializers import networks as shapes
+from engine.drivers.interfaces.drivers import network_drivers
+from engine.errors import PortError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
-from engine.planning import ipam, transactions
-from engine.planning.network_requests import CreateNetworkBody
-from engine.planning.networks import is_for_swarm
+from engine.planning import transactions
+from engine.planning.network import ipam
+from engine.planning.network.create import is_for_swarm
+from engine.planning.network.requests import CreateNetworkBody
 
 if TYPE_CHECKING:
     from engine.api.operations.swarm_networks import SwarmNetworks

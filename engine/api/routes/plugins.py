@@ -5,17 +5,17 @@ from __future__ import annotations
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from engine.aggregates.decider import Reason, Rejected
 from engine.aggregates.plugin import PluginState
+from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.plugins import Privilege
-from engine.aggregates.values.reference import parse
 from engine.api.context import ApiContext, ManagedPlugins
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import progress_stream
 from engine.api.params import Query, cause_of, forgiven_credentials
-from engine.planning.plugin_requests import PluginPull, plugin_name
+from engine.errors import Reason, Rejected
+from engine.planning.plugin import PluginPull, plugin_name
 
 LISTEN_S, LISTEN_S_MAX = 30, 120
 

@@ -10,9 +10,9 @@ import trio
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import VOLUME
-from engine.aggregates.decider import Cause, Reason, Rejected
+from engine.aggregates.decider import Cause
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume_drivers import LOCAL, PLUGIN
+from engine.aggregates.values.volume.drivers import LOCAL, PLUGIN
 from engine.aggregates.volume import CreateVolume, RemoveVolume, ReportVolumeRemoved, VolumeState, VolumeStatus
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
@@ -22,10 +22,10 @@ from engine.api.http.responses import empty, json_response
 from engine.api.operations import plugin_drivers, volume_secrets
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, record_prune
 from engine.api.params import Query, cause_of
-from engine.api.routes.swarm import current, version_of
-from engine.api.shapes import volumes as shapes
-from engine.errors import Fault, PortError
-from engine.planning.volumes import check_driver, check_name, mount_options
+from engine.api.routes.swarm.swarm import current, version_of
+from engine.api.serializers import volumes as shapes
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.planning.volume import check_driver, check_name, mount_options
 
 if TYPE_CHECKING:
     from engine.api.operations.cluster_volumes import ClusterVolumes

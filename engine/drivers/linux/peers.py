@@ -1,4 +1,4 @@
-"""TLS 1.3 over TCP between the nodes of a cluster. Implements engine/drivers/ports/peers.py.
+"""TLS 1.3 over TCP between the nodes of a cluster. Implements engine/drivers/interfaces/peers.py.
 
 Names in certificates are not compared with addresses, because nodes may move, and the root signs only for one cluster.
 """
@@ -12,11 +12,11 @@ from collections.abc import Callable
 
 import trio
 
-from engine.bulkhead import Bulkhead
-from engine.drivers.linux.tls_socket import TlsSocket
-from engine.drivers.ports.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
+from engine.concurrency.bulkhead import Bulkhead
+from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
 from engine.errors import Fault, PortError
 from engine.sockets.accepting import accept_forever
+from engine.tls.socket_stream import TlsSocket
 
 UNTIMELY = (9, 10)
 """OpenSSL's codes for a certificate that is not valid yet, or no longer."""

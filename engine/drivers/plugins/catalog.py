@@ -13,9 +13,9 @@ from collections.abc import AsyncGenerator, Sequence
 import trio
 from msgspec.structs import replace
 
+from engine.drivers.interfaces.plugins import A, Answer, Plugin, not_found
 from engine.drivers.plugins import client
 from engine.drivers.plugins.discovery import discover
-from engine.drivers.ports.plugins import A, Answer, Plugin, not_found
 from engine.errors import Fault, PortError
 
 PATIENCE_S = 15.0
@@ -28,7 +28,7 @@ class _Manifest(Answer, frozen=True):
 
 
 class HostPlugins:
-    """See engine/drivers/ports/plugins.py. patience_s: how long a plugin may take to appear or to listen again."""
+    """See engine/drivers/interfaces/plugins.py. patience_s: how long a plugin may take to appear or to listen again."""
 
     def __init__(self, folders: Sequence[str], patience_s: float = PATIENCE_S) -> None:
         self._folders, self._patience_s = folders, patience_s

@@ -13,10 +13,10 @@ import httpcore
 import msgspec
 import trio
 
-from engine.aggregates.values.go_json import fold
+from engine.drivers.interfaces.plugins import A, Answer, Plugin, PluginRefused
 from engine.drivers.plugins.sockets import pinned
-from engine.drivers.ports.plugins import A, Answer, Plugin, PluginRefused
 from engine.errors import Fault, PortError
+from engine.gocompat.json_matching import fold
 from engine.sockets.http_backend import NetworkBackend
 
 MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"

@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 
 from engine.drivers.plugins.sockets import pinned
 from engine.errors import Fault, PortError
-from engine.http2 import grpc
-from engine.http2.connection import Connection, Gone
+from engine.rpc import grpc
+from engine.rpc.http2 import Connection, Gone
 from engine.rpc.messages import M, decode, encode
 
 CALL_S = 120

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import msgspec
 
-from engine.aggregates.values import regexp
-from engine.aggregates.values.go_json import fold
 from engine.errors import PortError
+from engine.gocompat import regexp
+from engine.gocompat.json_matching import fold
 
 _NAME = regexp.compile(r"[\w][\w.-]{0,200}")
 """Clients choose the name, so it must not lead to a socket elsewhere."""

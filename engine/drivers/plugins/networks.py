@@ -15,15 +15,14 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Rejected
-from engine.aggregates.values.endpoints import Endpoint, PluginLink, Route
-from engine.aggregates.values.grants import Grant, GrantKind
-from engine.aggregates.values.network_drivers import NetworkDriver
-from engine.aggregates.values.subnet import Pool, parse_mac_address
-from engine.drivers.ports.network import NetworkSpec
-from engine.drivers.ports.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver, Options
-from engine.drivers.ports.plugins import IPAM, NETWORK, Answer, PluginRefused, Plugins
-from engine.errors import Fault, PortError
+from engine.aggregates.values.network.drivers import NetworkDriver
+from engine.aggregates.values.network.endpoints import Endpoint, PluginLink, Route
+from engine.aggregates.values.network.grants import Grant, GrantKind
+from engine.aggregates.values.network.subnet import Pool, parse_mac_address
+from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.interfaces.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver, Options
+from engine.drivers.interfaces.plugins import IPAM, NETWORK, Answer, PluginRefused, Plugins
+from engine.errors import Fault, PortError, Rejected
 
 _LABEL = "com.docker.network."
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": socket.IPPROTO_SCTP}
@@ -106,7 +105,7 @@ class _IpamAnswer(Answer, frozen=True):
 
 
 class RemoteNetworks:
-    """See engine/drivers/ports/network_plugins.py."""
+    """See engine/drivers/interfaces/network_plugins.py."""
 
     def __init__(self, plugins: Plugins) -> None:
         self._find, self._call = plugins.find, plugins.call

@@ -17,17 +17,17 @@ from pathlib import Path
 import trio
 from google.protobuf.message import Message
 
-from engine.aggregates.values import regexp
-from engine.bulkhead import Bulkhead
+from engine.concurrency.bulkhead import Bulkhead
 from engine.config.daemon import NriConfig
+from engine.drivers.interfaces.nri import Adjustment, Listing, NriContainer
 from engine.drivers.plugins.nri_adjustments import Adjustments, described
-from engine.drivers.plugins.ttrpc import ANSWER_S, Connection, read
-from engine.drivers.ports.nri import Adjustment, Listing, NriContainer
 from engine.errors import PortError
+from engine.gocompat import regexp
 from engine.printable import printable
 from engine.rpc.messages import M
 from engine.rpc.proto import nri_pb2 as pb
 from engine.rpc.proto.ttrpc_pb2 import Request
+from engine.rpc.ttrpc import ANSWER_S, Connection, read
 from engine.sockets.accepting import accept_forever
 
 logger = logging.getLogger("ishmael.nri")

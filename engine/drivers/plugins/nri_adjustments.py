@@ -5,12 +5,12 @@ Source: containerd/nri pkg/adaptation/result.go; moby daemon/internal/nri for wh
 
 from __future__ import annotations
 
-from engine.aggregates.values.config import Mount
-from engine.drivers.plugins.ttrpc import read
-from engine.drivers.ports.nri import Adjustment, NriContainer
+from engine.aggregates.values.container.config import Mount
+from engine.drivers.interfaces.nri import Adjustment, NriContainer
 from engine.errors import PortError
 from engine.rpc.messages import encode
 from engine.rpc.proto import nri_pb2 as pb
+from engine.rpc.ttrpc import read
 
 STATES = {"created": 1, "paused": 2, "restarting": 2, "running": 3}
 STOPPED = 4

@@ -18,9 +18,9 @@ import httpx
 import msgspec
 import trio
 
-from engine.aggregates.values import regexp
-from engine.drivers.ports.registry import Credentials
+from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Fault, PortError
+from engine.gocompat import regexp
 
 CLIENT_ID = "docker"
 _EXPIRES_S_DEFAULT, _EXPIRES_S_MAX = 60, 86_400

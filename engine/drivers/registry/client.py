@@ -15,11 +15,11 @@ import msgspec
 import trio
 
 from engine.aggregates.values import bounded_json
-from engine.aggregates.values.descriptor import INDEXES, MANIFESTS, SCHEMA1, Descriptor, descriptor_of
 from engine.aggregates.values.ids import Digest
-from engine.aggregates.values.manifest import MANIFEST_BYTES_MAX
-from engine.aggregates.values.reference import DEFAULT_DOMAIN, Reference
-from engine.drivers.ports.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
+from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS, SCHEMA1, Descriptor, descriptor_of
+from engine.aggregates.values.image.manifest import MANIFEST_BYTES_MAX
+from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
+from engine.drivers.interfaces.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
 from engine.drivers.registry.auth import challenges
 from engine.drivers.registry.downloads import download
 from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable
@@ -38,7 +38,7 @@ _TAG_PAGES_MAX = 1000
 
 
 class RegistryClient:
-    """See engine/drivers/ports/registry.py, Registry. Use `async with`, or `aclose`."""
+    """See engine/drivers/interfaces/registry.py, Registry. Use `async with`, or `aclose`."""
 
     def __init__(
         self, policy: RegistryPolicy, *, backoff_s: tuple[float, ...] = BACKOFF_S, silence_s: float = SILENCE_S

@@ -14,7 +14,7 @@ from email.utils import parsedate_to_datetime
 import httpx
 import trio
 
-from engine.drivers.ports.registry import GET, WebContent, WebRequest, WebStatusError
+from engine.drivers.interfaces.registry import GET, WebContent, WebRequest, WebStatusError
 from engine.drivers.registry.errors import unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, Transport, bounded, url_of
 from engine.errors import Fault, PortError
@@ -28,7 +28,7 @@ _GZIP_WBITS = 16 + zlib.MAX_WBITS
 async def download(
     transport: Transport, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
 ) -> AsyncIterator[WebContent]:
-    """See engine/drivers/ports/registry.py, Registry.download."""
+    """See engine/drivers/interfaces/registry.py, Registry.download."""
     target = url_of(url)
     if target.scheme not in ("http", "https"):
         raise PortError("download", f'Get "{url}": unsupported protocol scheme "{target.scheme}"')

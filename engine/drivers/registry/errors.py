@@ -14,7 +14,7 @@ import ssl
 import httpx
 import msgspec
 
-from engine.aggregates.values.reference import Reference
+from engine.aggregates.values.image.reference import Reference
 from engine.drivers.registry.auth import challenges
 from engine.errors import Fault, PortError
 

@@ -15,7 +15,7 @@ from typing import Literal
 
 import msgspec
 
-from engine.aggregates.values.reference import DEFAULT_DOMAIN
+from engine.aggregates.values.image.reference import DEFAULT_DOMAIN
 from engine.errors import Fault, PortError
 from engine.sockets.http_backend import Subnet
 

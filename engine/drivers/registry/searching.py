@@ -10,8 +10,8 @@ import httpx
 import msgspec
 
 from engine.aggregates.values import bounded_json
-from engine.aggregates.values.reference import DEFAULT_DOMAIN, LEGACY_DEFAULT_DOMAIN
-from engine.drivers.ports.registry import Credentials, SearchResult
+from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, LEGACY_DEFAULT_DOMAIN
+from engine.drivers.interfaces.registry import Credentials, SearchResult
 from engine.drivers.registry.auth import challenges
 from engine.drivers.registry.errors import UNREADABLE, unreachable
 from engine.drivers.registry.policy import Endpoint
@@ -30,7 +30,7 @@ class _Answer(msgspec.Struct, frozen=True):
 async def search(
     session: Session, domain: str, term: str, limit: int, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
-    """See engine/drivers/ports/registry.py, Registry.search."""
+    """See engine/drivers/interfaces/registry.py, Registry.search."""
     places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else await session.hosts.default_endpoints(domain)
     failures: list[PortError] = []
     for endpoint in places:

@@ -12,8 +12,8 @@ from contextlib import AsyncExitStack, aclosing
 import httpx
 import msgspec
 
-from engine.aggregates.values.reference import Reference
-from engine.drivers.ports.registry import Credentials
+from engine.aggregates.values.image.reference import Reference
+from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.auth import Challenge, Tokens, challenges, forget_oldest
 from engine.drivers.registry.errors import is_tls_failure, refusal, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of

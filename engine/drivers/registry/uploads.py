@@ -18,13 +18,13 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values import regexp
-from engine.aggregates.values.descriptor import Descriptor
-from engine.aggregates.values.reference import Reference
-from engine.drivers.ports.registry import Credentials
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.reference import Reference
+from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.http import ERROR_BYTES_MAX, bounded, url_of
 from engine.drivers.registry.session import WRITE, Ask, Session
 from engine.errors import Fault, PortError
+from engine.gocompat import regexp
 
 OCTETS = "application/octet-stream"
 WHOLE_BYTES_MAX = 4 << 20

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from engine.aggregates import segment
-from engine.aggregates.segment import RecordSegment, SegmentChange, SegmentRecorded
+from engine.aggregates.system import segment
+from engine.aggregates.system.segment import RecordSegment, SegmentChange, SegmentRecorded
 from engine.eventlog.codec import EventCodec, LogError
 
 if TYPE_CHECKING:

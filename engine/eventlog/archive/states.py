@@ -21,7 +21,7 @@ from engine.aggregates.decider import Decider, Event
 from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec, UnknownEventError
-from engine.eventlog.fingerprint import fingerprint_of
+from engine.eventlog.derived.fingerprint import fingerprint_of
 
 NEWEST_KEPT, EVERY_KEPT = 4, 4
 """The newest NEWEST_KEPT segments keep their snapshots; of the older ones, every fourth does."""

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.drift import Outcome
-from engine.aggregates.values.volume_drivers import PLUGIN
-from engine.reactors.base import ReactorContext
+from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.operations.context import ReactorContext
 
 ANSWER_TIMEOUT_S = 4.0
 """How long a share, a plugin or another process may take to answer a probe."""

@@ -15,11 +15,11 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONDITIONS
-from engine.aggregates.conditions import HOST, ConditionRaised, ReportConditions, decide
+from engine.aggregates.system.conditions import HOST, ConditionRaised, ReportConditions, decide
 from engine.aggregates.values.condition import Condition, Severity
-from engine.bulkhead import Bulkhead, run_forever
+from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.errors import PortError
-from engine.reactors.base import ReactorContext
+from engine.operations.context import ReactorContext
 
 logger = logging.getLogger("ishmael.conditions")
 NAME = "conditions"

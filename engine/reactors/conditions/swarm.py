@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from engine.aggregates.node import NodeState, NodeStatus
+from engine.aggregates.swarm.node import NodeState, NodeStatus
 from engine.aggregates.values.condition import Condition, Severity
-from engine.planning.node_conditions import LEADER_KINDS, STUCK_REMEDY, is_stuck
-from engine.planning.services.restarts import is_in_crash_loop
-from engine.projections.cluster import ClusterViews
-from engine.reactors.base import ReactorContext
-from engine.reactors.cluster.service import SwarmService
+from engine.operations.context import ReactorContext
+from engine.planning.swarm.node_conditions import LEADER_KINDS, STUCK_REMEDY, is_stuck
+from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
+from engine.projections.swarm.views import ClusterViews
 from engine.reactors.conditions.checks import is_near_expiry, listed
+from engine.reactors.swarm.node.membership import SwarmService
 
 _OF_OTHER_NODES_MAX = 10
 _GUIDE = "See docs/swarm-in-trouble.md."

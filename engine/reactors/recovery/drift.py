@@ -17,19 +17,19 @@ import trio
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.drift import ReportDrift, ReportMended, ReportUnmended
-from engine.aggregates.network import NetworkStatus
+from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.system.drift import ReportDrift, ReportMended, ReportUnmended
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
-from engine.bulkhead import Bulkhead
-from engine.drivers.ports.drift import Holder, Inspector, Ledger, LiveEndpoint, WatchingInspector
+from engine.concurrency.bulkhead import Bulkhead
+from engine.drivers.interfaces.drift import Holder, Inspector, Ledger, LiveEndpoint, WatchingInspector
 from engine.errors import PortError
-from engine.reactors.base import ReactorContext
-from engine.reactors.containers.legacy_links import LegacyLinks
-from engine.reactors.containers.network_joins import joins_of, spec_of
-from engine.reactors.containers.volume_mounts import VolumeMounts
-from engine.reactors.images.removal import used
+from engine.operations.container.networking.joins import joins_of, spec_of
+from engine.operations.container.networking.legacy_links import LegacyLinks
+from engine.operations.container.volume_mounts import VolumeMounts
+from engine.operations.context import ReactorContext
+from engine.operations.image.removal import used
 
 logger = logging.getLogger("ishmael.drift")
 NAME = "drift"

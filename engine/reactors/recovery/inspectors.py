@@ -1,22 +1,23 @@
 """Inspectors for leases, processes, and files on disk, which need no driver's help.
 
-Owns: one inspector (engine/drivers/ports/drift.py) for each. Those for networks and mounts are beside their drivers.
+Owns: one inspector (engine/drivers/interfaces/drift.py) for each. Those for networks and mounts are beside their
+drivers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from engine.aggregates.network import ReleaseEndpoint
-from engine.aggregates.ports import ReleasePorts
+from engine.aggregates.network.network import ReleaseEndpoint
+from engine.aggregates.network.ports import ReleasePorts
+from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
-from engine.aggregates.values.signals import SIGKILL
-from engine.drivers.ports.drift import Holder, Ledger
-from engine.drivers.ports.drivers import Drivers
-from engine.drivers.ports.runtime import Inventory, Runtime
+from engine.drivers.interfaces.drift import Holder, Ledger
+from engine.drivers.interfaces.drivers import Drivers
+from engine.drivers.interfaces.runtime import Inventory, Runtime
 from engine.errors import Fault, PortError
-from engine.reactors.base import ReactorContext
+from engine.operations.context import ReactorContext
 
 NAME = "drift"
 ADDRESS_LEASE, PORT_LEASE = "address lease", "port lease"

@@ -16,20 +16,20 @@ import msgspec
 
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container import commands as c
+from engine.aggregates.container.exec import ExecState, ExecStatus, RemoveExec, ReportExecExited, ReportExecStarted
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.daemon import ReportRecovered
-from engine.aggregates.exec import ExecState, ExecStatus, RemoveExec, ReportExecExited, ReportExecStarted
-from engine.aggregates.network import NetworkStatus
-from engine.aggregates.values.cluster import TASK_LABEL
+from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.system.daemon import ReportRecovered
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.ids import ContainerID, NetworkID, short
-from engine.drivers.ports.runtime import Inventory
+from engine.aggregates.values.swarm.cluster import TASK_LABEL
+from engine.drivers.interfaces.runtime import Inventory
 from engine.errors import Fault, PortError
+from engine.operations.container.networking.joins import spec_of, started
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.context import ReactorContext
 from engine.planning import transactions
-from engine.reactors.base import ReactorContext
-from engine.reactors.containers.network import ContainerNetwork
-from engine.reactors.containers.network_joins import spec_of, started
 from engine.reactors.recovery.drift import Drift
 
 logger = logging.getLogger("ishmael.reconcile")

@@ -3,7 +3,7 @@
 isort:skip_file
 BuildKit's messages between a client and its builder. A `Definition` (llb.proto) is a field of bytes here, so that
 it is read only when it is needed, and within limits. The packets of a build context are read by a worker, which
-imports no library (storage/packets.py).
+imports no library (tree/packets.py).
 
 Source: moby/buildkit api/services/control, frontend/gateway/pb, session/*, sourcepolicy.
 """
@@ -398,7 +398,7 @@ Global___Selector: _TypeAlias = Selector  # noqa: Y015
 
 @_typing.final
 class PolicyRule(_message.Message):
-    """See engine/build/source_policy.py."""
+    """See engine/llb/source_policy.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

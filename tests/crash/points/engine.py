@@ -14,9 +14,9 @@ from typing import Any
 from msgspec.structs import asdict, replace
 
 from engine import bootstrap
+from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.linux.runtime import connection
-from engine.drivers.ports.drivers import Drivers
-from engine.eventlog.recorder import LogRecorder
+from engine.eventlog.write.recorder import LogRecorder
 from tests.crash.points.control import Control
 
 EFFECTS = (

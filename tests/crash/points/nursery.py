@@ -77,11 +77,11 @@ class Nursery:
 
 def serve(all_asked: IO[str]) -> None:
     """Serve until the input ends. The kernel reaps exited engines."""
-    from engine.daemon.command import main  # here, because the test's end does not need it
+    from engine.cli.main import main  # here, because the test's end does not need it
     from tests.crash.points.control import VARIABLE, Control
     from tests.crash.points.engine import with_points
 
-    importlib.import_module("engine.reactors.build.control")
+    importlib.import_module("engine.builder.server.control")
     with_points(Control(os.environ[VARIABLE]))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     for asked in all_asked:

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tests.crash.workload import ENDLESS, Workload
-from tests.support.buildx import PLUGINS
+from tests.support.clients.buildx import PLUGINS
 from tests.support.engine import COMMAND_S, Engine
 from tests.support.images import TestImage, image_of, layer_of
-from tests.support.registry import TestRegistry
+from tests.support.servers.registry import TestRegistry
 
 LIVING = Workload(lines=ENDLESS).command
 IMAGE: TestImage = image_of(layer_of({"a": b"a" * 200_000}), layer_of({"b": b"b" * 200_000}))

@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.aggregates.values.log_files import LogFile
-from engine.aggregates.values.rfc3339 import fixed_time
-from engine.api.shapes.log_lines import LogRenderer
+from engine.aggregates.values.logging.files import LogFile
+from engine.api.serializers.log_lines import LogRenderer
 from engine.clock import SystemClock
-from engine.drivers.linux.inotify import watches
-from engine.drivers.linux.logs.reading import FileLogs
-from engine.drivers.linux.runtime.supervisor.logs.files import open_log
-from engine.drivers.linux.runtime.supervisor.logs.writers import open_writer
-from engine.drivers.linux.runtime.supervisor.loop import Loop
-from engine.drivers.ports.logs import LogEntry, LogQuery
+from engine.drivers.interfaces.logs import LogEntry, LogQuery
+from engine.drivers.linux.host.inotify import watches
+from engine.drivers.linux.logging.reading import FileLogs
+from engine.drivers.linux.supervisor.logs.files import open_log
+from engine.drivers.linux.supervisor.logs.writers import open_writer
+from engine.drivers.linux.supervisor.loop import Loop
+from engine.gocompat.rfc3339 import fixed_time
 
 SECOND = 1_000_000_000
 START = 1_700_000_000 * SECOND

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.aggregates.values.log_files import LogFile
+from engine.aggregates.values.logging.files import LogFile
 from engine.clock import SystemClock
-from engine.drivers.linux.inotify import watches
-from engine.drivers.linux.logs.reading import FileLogs
-from engine.drivers.linux.runtime.supervisor.logs.files import open_log
-from engine.drivers.linux.runtime.supervisor.logs.writers import open_writer
-from engine.drivers.linux.runtime.supervisor.loop import Loop
-from engine.drivers.ports.logs import LogEntry, LogQuery
+from engine.drivers.interfaces.logs import LogEntry, LogQuery
+from engine.drivers.linux.host.inotify import watches
+from engine.drivers.linux.logging.reading import FileLogs
+from engine.drivers.linux.supervisor.logs.files import open_log
+from engine.drivers.linux.supervisor.logs.writers import open_writer
+from engine.drivers.linux.supervisor.loop import Loop
 
 SECOND = 1_000_000_000
 START = 1_700_000_000 * SECOND

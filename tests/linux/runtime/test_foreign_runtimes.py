@@ -10,11 +10,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.drivers.linux import apparmor
-from engine.drivers.ports.runtime import Stdio
+from engine.drivers.interfaces.runtime import Stdio
+from engine.drivers.linux.host import apparmor
 from engine.errors import PortError
 from tests.support.containers import RuntimeFixture, logged
-from tests.support.registry import find_tool
+from tests.support.servers.registry import find_tool
 
 pytestmark = pytest.mark.root
 
@@ -88,7 +88,7 @@ async def test_a_user_namespace_is_refused(port: RuntimeFixture, binary: str) ->
 async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str) -> None:
     """SEC-04: through the specification; without AppArmor the runtime itself refuses it."""
     if apparmor.parser_of():
-        pytest.skip("this host has AppArmor: tests/compat/test_security_options.py")
+        pytest.skip("this host has AppArmor: tests/e2e/security/test_security_options.py")
     launch = port.launch("true", runtime=binary)
     launch.spec["process"]["apparmorProfile"] = "docker-default"
     with pytest.raises(PortError, match="(?i)apparmor"):

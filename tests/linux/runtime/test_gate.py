@@ -10,11 +10,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.config import HostConfig
-from engine.drivers.ports.runtime import Launch
+from engine.aggregates.values.container.config import HostConfig
+from engine.drivers.interfaces.runtime import Launch
 from engine.errors import PortError
 from engine.oci.spec import Shared
-from tests.linux.runtime.test_ahead import sleeper, until
+from tests.linux.supervisor.test_prefork import sleeper, until
 from tests.support.containers import RuntimeFixture, cgroups_of, logged
 
 pytestmark = [pytest.mark.root, pytest.mark.both_ways]

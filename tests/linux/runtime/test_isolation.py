@@ -10,10 +10,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.config import ContainerConfig, HostConfig, Ulimit
-from engine.aggregates.values.mounts import MountPoint
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Ulimit
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.drivers.interfaces.runtime import ExecLaunch, Launch, Stdio
 from engine.drivers.linux.network.driver import LinuxNetworking
-from engine.drivers.ports.runtime import ExecLaunch, Launch, Stdio
 from engine.errors import PortError
 from engine.oci import spec as oci
 from tests.support.containers import RuntimeFixture, logged

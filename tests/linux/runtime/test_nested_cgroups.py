@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from engine.drivers.linux.runtime import meter
-from engine.drivers.linux.runtime.supervisor import cgroups
+from engine.drivers.linux.supervisor import cgroups
 
 
 def test_deep_cgroups_are_listed_and_removed(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from engine.aggregates.values import capabilities
+from engine.aggregates.values.container import capabilities
 from engine.drivers.linux.runtime.seccomp import ACTIONS, LAST_STEPS, compile_filter, default_profile, filter_of
 from engine.oci import seccomp as profiles
 

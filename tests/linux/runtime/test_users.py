@@ -12,9 +12,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.linux.runtime.users import MIN_FILE_AGE_NS, LinuxIdentities
 from engine.drivers.linux.sandbox.launcher import Launcher
-from engine.drivers.ports.runtime import RootFilesystem
 from engine.errors import PortError
 from tests.support.containers import RuntimeFixture
 from tests.support.processes import children

@@ -3,7 +3,8 @@
 import os
 from posixpath import normpath
 
-from engine.drivers.linux.storage import rooted, unpack
+from engine.drivers.linux.storage.tar import unpack
+from engine.drivers.linux.storage.tree import rooted
 
 
 def open_anywhere(dir_fd: int, path: bytes, flags: int, *, mode: int = 0, resolve: int = 0) -> int:

@@ -16,8 +16,8 @@ from engine.drivers.linux.storage.store import LinuxStorage
 from engine.errors import PortError
 from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy
 from tests.contracts.test_storage_files import root_of, rootfs_of, stream
-from tests.drivers.storage.test_unpack import LINK, archive
 from tests.support.images import layer_of
+from tests.unit.drivers.storage.test_unpack import LINK, archive
 
 pytestmark = pytest.mark.root
 SECRET = b"of the host"

@@ -18,12 +18,12 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.drivers.linux import git
 from engine.drivers.linux.sandbox import landlock
 from engine.drivers.linux.sandbox.cgroups import PREFIX
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, cgroup_hierarchies
 from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
+from engine.drivers.linux.storage import git
 from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES, WRITE_LAYERS
 from engine.errors import PortError
 from tests.architecture.imports import ROOT

@@ -7,13 +7,13 @@ from typing import Any, cast
 import trio
 
 from engine.aggregates.container.rules import RuleFacts
-from engine.aggregates.values.platform import Platform
+from engine.aggregates.values.image.platform import Platform
+from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.networks import RemoteNetworks
-from engine.drivers.ports.drivers import Drivers
 from engine.oci.spec import HostTraits
+from engine.operations.host_profile import HostProfile
 from engine.planning.transactions import EphemeralRange
-from engine.reactors.host_profile import HostProfile
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
 from tests.simulation.drivers.host import NoDevices, SimulatedHost, SimulatedIdentities
 from tests.simulation.drivers.network import (

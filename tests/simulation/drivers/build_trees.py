@@ -14,15 +14,15 @@ from typing import NoReturn
 
 import trio
 
-from engine.aggregates.values.descriptor import Descriptor
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
-from engine.aggregates.values.layers import chain_id as chain_id_of
-from engine.build.keys import Selection
-from engine.build.operations import Copy, FileAction, Stat
-from engine.drivers.ports.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
-from engine.drivers.ports.runtime import RootFilesystem
-from engine.drivers.ports.storage import Claim, ImportedLayer, Layer, Progress
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.layers import chain_id as chain_id_of
+from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
 from engine.errors import Fault, PortError
+from engine.llb.keys import Selection
+from engine.llb.operations import Copy, FileAction, Stat
 from tests.simulation.drivers.storage import Part as Port
 
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from engine.aggregates.values.cluster import CsiNode
-from engine.aggregates.values.cluster_volume import CsiVolume, VolumeInfo
-from engine.drivers.ports.csi import MountedVolume
+from engine.aggregates.values.swarm.cluster import CsiNode
+from engine.aggregates.values.swarm.cluster_volume import CsiVolume, VolumeInfo
+from engine.drivers.interfaces.csi import MountedVolume
 from engine.errors import Fault, PortError
 
 PLUGIN = "san:latest"

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import trio
 
-from engine.drivers.ports.host import HostFacts
-from engine.drivers.ports.runtime import RootFilesystem
+from engine.drivers.interfaces.host import HostFacts
+from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.oci.resources import DeviceNode
 from engine.oci.spec import Identity
 

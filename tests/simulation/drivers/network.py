@@ -9,10 +9,10 @@ import trio
 
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
-from engine.aggregates.values.interfaces import HostInterface
-from engine.aggregates.values.network_drivers import BRIDGED, DOCKERS
-from engine.drivers.ports.drift import Ledger
-from engine.drivers.ports.network import NO_NAMES, Join, NameRecord, NetworkInventory, NetworkSpec, OwnNames
+from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
+from engine.aggregates.values.network.interfaces import HostInterface
+from engine.drivers.interfaces.drift import Ledger
+from engine.drivers.interfaces.network import NO_NAMES, Join, NameRecord, NetworkInventory, NetworkSpec, OwnNames
 from engine.errors import Fault, PortError
 from tests.simulation.drivers.runtime import namespace_of
 from tests.simulation.faults import Faults, Gate

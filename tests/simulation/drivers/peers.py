@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from engine.clock import Clock
-from engine.drivers.ports.peers import LOST_S, Caller, Channel, Credentials, PeerGone
+from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone
 from engine.errors import PortError
 from engine.peers.frames import HEAD_BYTES
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from engine.drivers.ports.runtime import (
+from engine.drivers.interfaces.runtime import (
     ExecLaunch,
     Exit,
     Inventory,

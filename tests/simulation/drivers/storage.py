@@ -11,9 +11,9 @@ from typing import Any
 import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, Digest, VolumeName
-from engine.drivers.ports.runtime import RootFilesystem
-from engine.drivers.ports.storage import Change, Layer, StorageInventory
-from engine.drivers.ports.volume import Fill
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.interfaces.storage import Change, Layer, StorageInventory
+from engine.drivers.interfaces.volume import Fill
 from engine.errors import Fault, PortError
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine

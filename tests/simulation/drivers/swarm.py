@@ -7,9 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 
 import trio
 
-from engine.aggregates.values.data_path import DataPath, DataPeer, VirtualIPs
-from engine.aggregates.values.endpoints import Endpoint
-from engine.drivers.ports.swarm import SwarmDrivers, VipUpdate
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, VirtualIPs
+from engine.drivers.interfaces.swarm import SwarmDrivers, VipUpdate
 from engine.errors import PortError
 from tests.simulation.drivers.csi import SimulatedStorage
 

@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import count
 
-from engine.aggregates.config import ConfigUpdated
 from engine.aggregates.decider import Recorded
-from engine.aggregates.secret import SecretCreated
-from tests.raft.linearizable import NEVER, Operation, is_linearizable
+from engine.aggregates.swarm.config import ConfigUpdated
+from engine.aggregates.swarm.secret import SecretCreated
 from tests.simulation.lives import Answer
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import must
+from tests.unit.raft.linearizable import NEVER, Operation, is_linearizable
 
 REGISTER = {"Name": "register", "Data": "eA==", "Labels": {"value": ""}}
 NOT_LINEARIZABLE = "clients saw what no single register would have shown"

@@ -22,17 +22,20 @@ from unittest.mock import patch
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Rejected
 from engine.api.http.app import EngineApp
-from engine.api.routes import containers, diagnosis, networks, nodes, secrets, services, swarm, volumes
+from engine.api.routes import networks, volumes
+from engine.api.routes.container import lifecycle
+from engine.api.routes.swarm import nodes, secrets, services, swarm
+from engine.api.routes.system import diagnosis
 from engine.config.daemon import DaemonConfig
 from engine.daemon.engine import Engine
-from engine.eventlog.fingerprint import fingerprint_of
-from engine.eventlog.log_file import LogFile
-from engine.planning.swarm import SwarmStatus
+from engine.errors import Rejected
+from engine.eventlog.derived.fingerprint import fingerprint_of
+from engine.eventlog.write.log_file import LogFile
+from engine.planning.swarm.membership import SwarmStatus
 from engine.raft.storage import ClusterRecorder
-from engine.reactors.cluster import high_water_mark
-from engine.reactors.cluster.manager import Manager
+from engine.reactors.swarm.manager import high_water_mark
+from engine.reactors.swarm.manager.manager import Manager
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
 from tests.simulation.drivers.host import SimulatedHost
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
@@ -198,7 +201,7 @@ class _CurrentContext:
 def _shared_app() -> EngineApp:
     """All engines share one table of routes, because compiling it takes longer than the rest of a start."""
     app = EngineApp()
-    for module in (swarm, nodes, secrets, services, networks, volumes, containers, diagnosis):
+    for module in (swarm, nodes, secrets, services, networks, volumes, lifecycle, diagnosis):
         app.register_blueprint(module.blueprint(_CurrentContext()))
     return app
 
@@ -240,12 +243,12 @@ def on_hosts(random: Random) -> Iterator[None]:
         return CURRENT.get()._faults.disk.full
 
     with (
-        patch("engine.reactors.cluster.disk_watch._lacks_space", lacks_space),
+        patch("engine.reactors.swarm.agent.disk_watch._lacks_space", lacks_space),
         patch.object(ClusterRecorder, "_transaction", faulty_transaction),
         patch.object(LogFile, "write", slow_write),
         patch("trio.to_thread.run_sync", in_thread),
         patch("engine.daemon.engine.create_app", lambda *_: _shared_app()),
-        patch("engine.eventlog.checkpoints.fingerprint_of", _fingerprint),
-        patch("engine.eventlog.recorder.WAL_BYTES", 0),
+        patch("engine.eventlog.derived.snapshots.fingerprint_of", _fingerprint),
+        patch("engine.eventlog.write.recorder.WAL_BYTES", 0),
     ):
         yield

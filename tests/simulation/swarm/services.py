@@ -15,8 +15,8 @@ from typing import Any
 
 import trio
 
-from engine.aggregates.task import Phase, container_of
-from engine.planning.services.draft import Freshness
+from engine.aggregates.swarm.task import Phase, container_of
+from engine.planning.swarm.orchestration.draft import Freshness
 from tests.simulation import simulation
 from tests.simulation.drivers.csi import DiskArray
 from tests.simulation.lives import IMAGE, Cut

@@ -17,8 +17,8 @@ from random import Random
 
 import trio
 
-from engine.planning.swarm import LocalState
-from replay.verify import verify
+from engine.planning.swarm.membership import LocalState
+from replay.verify.hash_chain import verify
 from tests.simulation import simulation
 from tests.simulation.lives import Complaints, Cut
 from tests.simulation.simulation import Outcome, Steps

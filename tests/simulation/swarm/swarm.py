@@ -11,9 +11,9 @@ from typing import Any
 import trio
 import trio.testing
 
-from engine.aggregates.node import NodeStatus
-from engine.aggregates.values.cluster import Role
-from engine.planning.swarm import LocalState
+from engine.aggregates.swarm.node import NodeStatus
+from engine.aggregates.values.swarm.cluster import Role
+from engine.planning.swarm.membership import LocalState
 from tests.simulation.drivers.peers import Switch
 from tests.simulation.simulation import determined
 from tests.simulation.swarm.hosts import Host, on_hosts

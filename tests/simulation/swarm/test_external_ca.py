@@ -10,11 +10,11 @@ from random import Random
 import pytest
 import trio
 
-from engine.aggregates.values.cluster import Role
-from engine.drivers.ports.peers import Caller, Credentials, PeerGone
+from engine.aggregates.values.swarm.cluster import Role
+from engine.drivers.interfaces.peers import Caller, Credentials, PeerGone
 from engine.errors import PortError
 from engine.peers import certificates
-from engine.reactors.cluster.identity import utc
+from engine.reactors.swarm.identity import utc
 from tests.simulation.drivers.peers import SimulatedPeers
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.swarm.swarm import Refused, Swarm, must

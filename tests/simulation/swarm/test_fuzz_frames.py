@@ -19,8 +19,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.task import Observation, Phase
-from engine.aggregates.values.service import PortConfig
+from engine.aggregates.swarm.task import Observation, Phase
+from engine.aggregates.values.swarm.service import PortConfig
 from engine.peers.frames import Frames, Heard, LogsHello, PeerGone, Report, SessionHello, TasksHello
 from engine.peers.task_frames import GuestReport, LogLines, TaskReports, VolumeReport
 from tests.simulation.swarm.hosts import Host

@@ -8,24 +8,23 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from engine.aggregates.decider import Rejected
-from engine.aggregates.membership import NodeAddresses
-from engine.aggregates.values.cluster import Availability, CsiNode, NodeDescription
-from engine.aggregates.values.interfaces import HostInterface
-from engine.drivers.ports.peers import Credentials
-from engine.errors import PortError
+from engine.aggregates.swarm.membership import NodeAddresses
+from engine.aggregates.values.network.interfaces import HostInterface
+from engine.aggregates.values.swarm.cluster import Availability, CsiNode, NodeDescription
+from engine.drivers.interfaces.peers import Credentials
+from engine.errors import PortError, Rejected
 from engine.peers import certificates
 from engine.peers.frames import CALL_REPLY, ORDERS, AskToJoin, CallsHello, PeerGone, Report, SessionHello, TasksHello
 from engine.peers.frames import Refused as RefusedFrame
 from engine.peers.secure import dial
 from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
 from engine.peers.task_frames import TO_NODE, GuestAnswer, GuestReport
-from engine.planning.swarm import JoinSwarm
-from engine.reactors.cluster.identity import NodeIdentity
-from engine.reactors.cluster.joining import ask_to_join
-from engine.reactors.cluster.peer_requests import HOST_JOIN_S, HOST_JOINS
-from engine.reactors.cluster.sessions import BURST
-from engine.reactors.services.manager_side import RemoteManagers
+from engine.planning.swarm.membership import JoinSwarm
+from engine.reactors.swarm.identity import NodeIdentity
+from engine.reactors.swarm.manager.peer_requests import HOST_JOIN_S, HOST_JOINS
+from engine.reactors.swarm.manager.sessions import BURST
+from engine.reactors.swarm.manager.task_access import RemoteManagers
+from engine.reactors.swarm.node.joining import ask_to_join
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
 from tests.simulation.swarm.test_stories import given

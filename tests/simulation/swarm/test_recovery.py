@@ -11,12 +11,11 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from engine.aggregates.decider import Rejected
-from engine.aggregates.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
-from engine.errors import PortError
-from engine.planning.swarm import AddressWishes
-from engine.reactors.services.manager_side import RemoteManagers
-from replay.cli import main as replay
+from engine.aggregates.swarm.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
+from engine.errors import PortError, Rejected
+from engine.planning.swarm.membership import AddressWishes
+from engine.reactors.swarm.manager.task_access import RemoteManagers
+from replay.cli.main import main as replay
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host

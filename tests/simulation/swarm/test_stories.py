@@ -11,18 +11,18 @@ from unittest.mock import AsyncMock, patch
 import pytest
 import trio
 
-from engine.aggregates.cluster import ClusterForked
 from engine.aggregates.decider import Recorded
-from engine.aggregates.node import NodeWentDown, ReportNodeDown
-from engine.api.shapes.swarm import local_info
+from engine.aggregates.swarm.cluster import ClusterForked
+from engine.aggregates.swarm.node import NodeWentDown, ReportNodeDown
+from engine.api.serializers.swarm import local_info
 from engine.errors import PortError
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
-from engine.reactors.cluster.agent import Agent
-from engine.reactors.cluster.manager import Manager
-from engine.reactors.cluster.worker import Worker
-from replay.cli import main as replay
+from engine.reactors.swarm.agent.session import Agent
+from engine.reactors.swarm.manager.manager import Manager
+from engine.reactors.swarm.node.worker import Worker
+from replay.cli.main import main as replay
 from replay.swarm.quorum import outages
 from tests.simulation.lives import Cut
 from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
@@ -362,7 +362,7 @@ async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager
 
     await cut_from_followers(*workers, lonely)
     assert len(served_by(leader)) == 4
-    with patch("engine.reactors.services.dispatcher.LEADER_LINKS", 0):
+    with patch("engine.reactors.swarm.manager.dispatcher.LEADER_LINKS", 0):
         await cut_from_followers(lonely)
         assert served_by(leader) == {lonely.name}
         assert served_by(*followers) >= {host.name for host in workers}
@@ -411,12 +411,12 @@ async def test_a_worker_warns_once_of_each_reason_while_the_swarm_has_no_leader(
     for host in swarm.hosts[:3]:
         host.stay_down()
     await trio.sleep(20)
-    with patch("engine.reactors.cluster.agent.logger") as logger:
+    with patch("engine.reactors.swarm.agent.session.logger") as logger:
         await trio.sleep(20)
     assert not logger.warning.called
     swarm.heal()
     await swarm.come_to_rest()
-    with patch("engine.reactors.cluster.agent.logger") as logger:
+    with patch("engine.reactors.swarm.agent.session.logger") as logger:
         for host in swarm.hosts[:3]:
             host.stay_down()
         await trio.sleep(20)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import trio
 
-from engine.bulkhead import Bulkhead
+from engine.concurrency.bulkhead import Bulkhead
 from engine.sockets.accepting import accept_forever
 
 

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from engine.drivers.interfaces.runtime import ConfirmPid
+from engine.drivers.linux.network.bridge import LinuxNetworks
+from engine.drivers.linux.network.dns.resolver import LinuxResolver
 from engine.drivers.linux.network.inspector import LinuxNetworkInspector
 from engine.drivers.linux.network.link_driver import LinkDriver
-from engine.drivers.linux.network.networks import LinuxNetworks
-from engine.drivers.linux.network.resolver import LinuxResolver
-from engine.drivers.linux.network.sandboxes import LinuxSandboxes
+from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel, NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
-from engine.drivers.ports.runtime import ConfirmPid
 
 if TYPE_CHECKING:
+    from engine.drivers.interfaces.swarm import Overlays
     from engine.drivers.linux.network.uplink import Uplink
-    from engine.drivers.ports.swarm import Overlays
 
 _DEFAULTS = NetworkingOptions()
 
@@ -44,7 +44,7 @@ class LinuxNetworking:
 
     def overlays(self) -> Overlays:
         """Load the part that only a node of a cluster needs. Call it once."""
-        from engine.drivers.linux.network.overlays import LinuxOverlays
+        from engine.drivers.linux.network.overlay.overlays import LinuxOverlays
 
         return LinuxOverlays(self._kernel)
 

@@ -15,20 +15,23 @@ from collections.abc import Sequence
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values import network_drivers
 from engine.aggregates.values.drift import Deviation, Difference
-from engine.drivers.linux.network import host_firewall, links, marks, netlink, networks
-from engine.drivers.linux.network.firewall_drift import TABLE_PART
-from engine.drivers.linux.network.joining import attachment, is_bridged, publications_of, veth_name
-from engine.drivers.linux.network.libnftables import Nftables
-from engine.drivers.linux.network.links import Link
-from engine.drivers.linux.network.networks import VETH, LinuxNetworks, rules_of
-from engine.drivers.linux.network.nft_elements import Publication
-from engine.drivers.linux.network.ruleset import BridgeRules, Policy
-from engine.drivers.linux.network.sandboxes import LinuxSandboxes
+from engine.aggregates.values.network import drivers
+from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
+from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.linux.network import bridge as networks
+from engine.drivers.linux.network import marks
+from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, rules_of
+from engine.drivers.linux.network.firewall import host_firewall
+from engine.drivers.linux.network.firewall.drift import TABLE_PART
+from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
+from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network.netlink.links import Link
+from engine.drivers.linux.network.sandbox.joining import attachment, is_bridged, publications_of, veth_name
+from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel
-from engine.drivers.ports.drift import Ledger, LiveEndpoint
-from engine.drivers.ports.network import NetworkSpec
 from engine.errors import Fault, PortError
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
@@ -38,7 +41,7 @@ POLL_S = 5.0
 
 
 class LinuxNetworkInspector:
-    """See engine/drivers/ports/drift.py, WatchingInspector."""
+    """See engine/drivers/interfaces/drift.py, WatchingInspector."""
 
     def __init__(self, kernel: Kernel, driver: LinuxNetworks, sandboxes: LinuxSandboxes) -> None:
         self._kernel = kernel
@@ -216,7 +219,7 @@ class LinuxNetworkInspector:
         bridge = links.find(route, networks.bridge_name(join.network))
         if veth is None or bridge is None:
             raise PortError("mend", f"{veth_name(join.endpoint.endpoint_id)} is gone", fault=Fault.NOT_FOUND)
-        netlink.transact(route, attachment(join, veth.index, bridge.index))
+        transport.transact(route, attachment(join, veth.index, bridge.index))
 
     def _mend(self, difference: Difference, ledger: Ledger) -> None:
         """On the link thread: repairs that need no method of networks or sandboxes."""
@@ -228,7 +231,7 @@ class LinuxNetworkInspector:
             case "bridge route":
                 bridge, subnet = difference.subject.split()
                 if link := links.find(self._kernel.route, bridge):
-                    netlink.transact(self._kernel.route, [links.new_route(link.index, subnet, "")])
+                    transport.transact(self._kernel.route, [links.new_route(link.index, subnet, "")])
             case "link opening":
                 self._kernel.firewall.close_between(difference.subject)
             case "published port" if difference.deviation is Deviation.STRAY:
@@ -257,7 +260,7 @@ def _difference(kind: str, deviation: Deviation, subject: str, owner: str = "", 
 
 
 def _bridged(specs: Sequence[NetworkSpec]) -> list[NetworkSpec]:
-    return [spec for spec in specs if spec.driver in network_drivers.BRIDGED]
+    return [spec for spec in specs if spec.driver in drivers.BRIDGED]
 
 
 def _bridged_endpoints(ledger: Ledger) -> list[LiveEndpoint]:

@@ -5,10 +5,10 @@ Source: linux/if_link.h; moby daemon/libnetwork/drivers/ipvlan.
 
 from __future__ import annotations
 
-from engine.aggregates.values.network_drivers import IPVLAN
-from engine.drivers.linux.network.links import Attributes
+from engine.aggregates.values.network.drivers import IPVLAN
+from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.linux.network.netlink.links import Attributes
 from engine.drivers.linux.network.parent_interfaces import ParentInterfaceDriver
-from engine.drivers.ports.network import NetworkSpec
 from engine.errors import Fault, PortError
 
 MODE, FLAG = "ipvlan_mode", "ipvlan_flag"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 from typing import Protocol
 
-from engine.aggregates.values.network_drivers import NetworkDriver
-from engine.drivers.ports.network import Join, NetworkSpec
+from engine.aggregates.values.network.drivers import NetworkDriver
+from engine.drivers.interfaces.network import Join, NetworkSpec
 
 
 class LinkDriver(Protocol):

@@ -13,7 +13,7 @@ import time
 import msgspec
 
 from engine.aggregates.values.ids import NetworkID
-from engine.drivers.linux.network.links import Link
+from engine.drivers.linux.network.netlink.links import Link
 from engine.errors import Fault, PortError
 
 _ALIAS = "ishmael:"

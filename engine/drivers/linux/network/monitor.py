@@ -20,8 +20,8 @@ from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
-from engine.drivers.linux.network import netlink
-from engine.drivers.linux.network.ruleset import TABLE
+from engine.drivers.linux.network.firewall.ruleset import TABLE
+from engine.drivers.linux.network.netlink import transport
 
 BATCH_S = 0.25
 """Also the time in which the engine learns that a container has ended, whose veth has disappeared with it."""
@@ -86,10 +86,10 @@ class Monitor:
     def __init__(self, own_thread: str) -> None:
         self._own_thread = own_thread
         groups = rtnl.RTMGRP_LINK | rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR | rtnl.RTMGRP_IPV4_ROUTE
-        self._route = netlink.subscribe(netlink.ROUTE, groups)
+        self._route = transport.subscribe(transport.ROUTE, groups)
         classes = {rtnl.RTM_NEWLINK: _Link, rtnl.RTM_DELLINK: _Link, rtnl.RTM_DELROUTE: _Route}
         self._route_decoder = _Decoder(classes | dict.fromkeys((rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR), _Address), _Other)
-        self._netfilter = netlink.subscribe(netlink.NETFILTER, 1 << (NFNLGRP_NFTABLES - 1))
+        self._netfilter = transport.subscribe(transport.NETFILTER, 1 << (NFNLGRP_NFTABLES - 1))
         self._netfilter_decoder = _Decoder({_NEW_GENERATION: _Generation}, _Change)
         self._transaction: set[tuple[str, str]] = set()
         self._damaged_links: dict[int, nlmsg] = {}
@@ -182,7 +182,7 @@ def _name_of(link: nlmsg) -> str:
 async def _read(sock: socket.socket, decoder: Marshal) -> list[nlmsg]:
     """Return the messages that have arrived, up to a limit."""
     messages: list[nlmsg] = []
-    while len(messages) < _MESSAGES_MAX and (batch := list(netlink.notifications(sock, decoder, _DATAGRAMS_MAX))):
+    while len(messages) < _MESSAGES_MAX and (batch := list(transport.notifications(sock, decoder, _DATAGRAMS_MAX))):
         messages += batch
         await trio.lowlevel.cancel_shielded_checkpoint()
     return messages

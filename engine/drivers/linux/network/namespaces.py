@@ -22,10 +22,10 @@ import msgspec
 import outcome
 import trio
 
-from engine.aggregates.values.id_map import IdMap
-from engine.aggregates.values.sysctls import sysctl_path
-from engine.drivers.linux import user_namespaces
-from engine.drivers.linux.network import links, netlink
+from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.container.sysctls import sysctl_path
+from engine.drivers.linux.host import user_namespaces
+from engine.drivers.linux.network.netlink import links, transport
 
 T = TypeVar("T")
 
@@ -190,10 +190,10 @@ def make_sandbox(sysctls: Mapping[str, str], owner: Owner = OURS) -> ReadySandbo
             _set_namespace(netns_fd)
         try:
             write_sysctls(sysctls)
-            route = netlink.open_socket(netlink.ROUTE)
+            route = transport.open_socket(transport.ROUTE)
         finally:
             _set_namespace(home)
-        netlink.transact(route, [links.set_up(_LOOPBACK_INDEX)])
+        transport.transact(route, [links.set_up(_LOOPBACK_INDEX)])
     except BaseException:
         if netns_fd >= 0:
             os.close(netns_fd)

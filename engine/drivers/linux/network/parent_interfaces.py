@@ -18,10 +18,11 @@ from abc import ABC, abstractmethod
 import msgspec
 
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.network_drivers import NetworkDriver
-from engine.drivers.linux.network import links, marks, netlink
-from engine.drivers.linux.network.links import Attributes, Link
-from engine.drivers.ports.network import Join, NetworkSpec
+from engine.aggregates.values.network.drivers import NetworkDriver
+from engine.drivers.interfaces.network import Join, NetworkSpec
+from engine.drivers.linux.network import marks
+from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network.netlink.links import Attributes, Link
 from engine.errors import Fault, PortError
 
 PARENT = "parent"
@@ -70,14 +71,14 @@ class ParentInterfaceDriver(ABC):
         if found is None:
             found = self._make(route, marks.alias(spec.network_id, engine_id), parent)
         if not found.up and marks.belongs_to(found, spec.network_id):
-            netlink.transact(route, [links.set_up(found.index)])
+            transport.transact(route, [links.set_up(found.index)])
 
     def _assert_known(self, route: socket.socket, data: Attributes) -> None:
         """A kernel that supports this kind of link refuses one without a parent for that reason; other kernels refuse
         it earlier."""
         with open("/proc/thread-self/ns/net") as here:
             try:
-                netlink.transact(
+                transport.transact(
                     route, [links.new_sublink("ishmael-probe", _NOBODY, self.record.name, data, here.fileno())]
                 )
             except OSError as error:
@@ -97,7 +98,7 @@ class ParentInterfaceDriver(ABC):
         else:
             raise _invalid(f"invalid subinterface vlan name {parent.name}, example formatting is eth0.10")
         try:
-            netlink.transact(route, [request, links.mark(parent.name, alias)])
+            transport.transact(route, [request, links.mark(parent.name, alias)])
         except OSError as error:
             what = "dummy interfaces" if parent.dummy else "VLAN interfaces"
             raise refused(f"failed to create the {self.record.name} parent {parent.name}", what, error) from error
@@ -109,7 +110,7 @@ class ParentInterfaceDriver(ABC):
         """Delete the parent if the network created it. Idempotent."""
         found = links.find(route, self.parent_of(spec).name)
         if found is not None and marks.belongs_to(found, spec.network_id):
-            netlink.transact(route, [links.delete_link_at(found.index)])
+            transport.transact(route, [links.delete_link_at(found.index)])
 
     def connect(self, route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
         """Create the endpoint's link in the namespace, still down. Return its index there. Raises PortError,
@@ -120,7 +121,7 @@ class ParentInterfaceDriver(ABC):
             raise PortError("join", words, fault=Fault.NOT_FOUND)
         made = links.new_sublink(join.interface, parent.index, self.record.name, self.data(join.network), netns_fd)
         try:
-            netlink.transact(route, [made])
+            transport.transact(route, [made])
         except OSError as error:
             what = f"{self.record.name} interfaces"
             raise refused(f"failed to create the {self.record.name} port on {parent.name}", what, error) from error

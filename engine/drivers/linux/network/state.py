@@ -17,21 +17,22 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 import trio
 
-from engine.aggregates.values.id_map import IdMap
+from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.container.sysctls import sysctl_path
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.network_drivers import BRIDGED
-from engine.aggregates.values.sysctls import sysctl_path
-from engine.bulkhead import run_forever
-from engine.drivers.linux.network import marks, namespaces, netlink
-from engine.drivers.linux.network.deletion import LinkDeletions
-from engine.drivers.linux.network.firewall import Disabled, Firewall, NftablesFirewall
-from engine.drivers.linux.network.host_firewall import HostFirewall
+from engine.aggregates.values.network.drivers import BRIDGED
+from engine.concurrency.bulkhead import run_forever
+from engine.drivers.interfaces.network import Join
+from engine.drivers.linux.network import marks, namespaces
+from engine.drivers.linux.network.firewall.firewall import Disabled, Firewall, NftablesFirewall
+from engine.drivers.linux.network.firewall.host_firewall import HostFirewall
+from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.monitor import Monitor
 from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
-from engine.drivers.linux.network.ruleset import Policy
-from engine.drivers.linux.network.stale_flows import StaleFlows
-from engine.drivers.ports.network import Join
+from engine.drivers.linux.network.netlink import transport
+from engine.drivers.linux.network.netlink.deletion import LinkDeletions
+from engine.drivers.linux.network.publishing.stale_flows import StaleFlows
 from engine.errors import Fault, PortError
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ class Kernel:
             self.pool_sysctls["net.ipv4.ping_group_range"] = "0 65535"  # the kernel refuses groups that are not mapped
         if self.options.engine_id:
             self._announcement = marks.announce(self.options.engine_id)
-        self._route = netlink.open_socket(netlink.ROUTE)
+        self._route = transport.open_socket(transport.ROUTE)
         self._deletions = LinkDeletions()
         options = self.options
         policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)

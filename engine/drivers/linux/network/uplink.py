@@ -16,9 +16,9 @@ from pathlib import Path
 import trio
 
 from engine.config.daemon import ConfigError
-from engine.drivers.linux.network import links, netlink
 from engine.drivers.linux.network.namespaces import NamespaceThread
-from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.supervisor import kernel
 
 logger = logging.getLogger(__name__)
 
@@ -53,8 +53,8 @@ class Uplink:
 
     def _create(self) -> None:
         kernel.unshare(kernel.CLONE_NEWNET)
-        with netlink.open_socket(netlink.ROUTE) as route:
-            netlink.transact(route, [links.set_up(links.index_of(route, "lo"))])
+        with transport.open_socket(transport.ROUTE) as route:
+            transport.transact(route, [links.set_up(links.index_of(route, "lo"))])
         Path(self._path).touch()
         kernel.mount(b"/proc/thread-self/ns/net", os.fsencode(self._path), None, kernel.MS_BIND)
 

@@ -15,7 +15,7 @@ from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rule
 from engine.drivers.linux.runtime.host import HostFacts
 
 if TYPE_CHECKING:
-    from engine.drivers.linux.runtime.supervisor.plans import GroupPlan, Tree
+    from engine.drivers.linux.supervisor.protocol.plans import GroupPlan, Tree
 
 ALWAYS_ALLOWED: tuple[DeviceRule, ...] = (
     DeviceRule(allow=True, type="c", access="m"),

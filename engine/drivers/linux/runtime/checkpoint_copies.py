@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from engine.aggregates.values.checkpoint import Checkpoint
+from engine.aggregates.values.container.checkpoint import Checkpoint
 
 
 class CheckpointCopy:

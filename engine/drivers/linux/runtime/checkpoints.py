@@ -1,4 +1,4 @@
-"""The port Checkpoints. The supervisor runs the OCI runtime, which runs CRIU (supervisor/foreign_runs.py).
+"""The port Checkpoints. The supervisor runs the OCI runtime, which runs CRIU (server/external_runs.py).
 
 CRIU writes by path and as root, so it only ever writes below the data root. checkpoint_copies.py does the rest.
 """
@@ -19,13 +19,13 @@ from typing import TypeVar
 
 import trio
 
-from engine.aggregates.values.checkpoint import Checkpoint
+from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.ids import ContainerID
-from engine.drivers.linux import user_paths
+from engine.drivers.interfaces.storage import ContainerFolders
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_port_error
-from engine.drivers.ports.storage import ContainerFolders
 from engine.errors import PortError
 
 logger = logging.getLogger("ishmael.runtime")

@@ -21,12 +21,13 @@ from typing import Any
 
 import trio
 
-from engine.drivers.linux.runtime.supervisor import kernel, wire
+from engine.drivers.linux.supervisor import kernel
+from engine.drivers.linux.supervisor.protocol import wire
 from engine.errors import Fault, PortError
 
 _logger = logging.getLogger(__name__)
 
-SCRIPT = f"{os.path.dirname(__file__)}/supervisor/__main__.py"
+SCRIPT = f"{os.path.dirname(os.path.dirname(__file__))}/supervisor/__main__.py"
 CONNECT_DEADLINE_S = 60.0
 """A supervisor normally starts in 50 ms, but an emulated or overloaded machine can take a thousand times as long."""
 AGAIN_S = 0.1

@@ -1,6 +1,6 @@
 """The cgroups of running containers: their paths, freezing, and new limits.
 
-The supervisor creates and removes them (supervisor/groups.py).
+The supervisor creates and removes them (server/container_cgroups.py).
 """
 
 from __future__ import annotations

@@ -22,13 +22,23 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
+from engine.aggregates.values.container.security import APPARMOR_DEFAULT
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.security import APPARMOR_DEFAULT
-from engine.bulkhead import Bulkhead
-from engine.drivers.linux.apparmor import AppArmor
-from engine.drivers.linux.logs.connect import NoLogServer, connect_to_log
-from engine.drivers.linux.logs.log_driver import LinuxLogDriver
-from engine.drivers.linux.logs.table import LOG_DRIVERS
+from engine.concurrency.bulkhead import Bulkhead
+from engine.drivers.interfaces.runtime import (
+    ExecLaunch,
+    Exit,
+    Inventory,
+    Launch,
+    OutOfMemory,
+    Prerequisite,
+    Running,
+    StreamEnd,
+)
+from engine.drivers.linux.host.apparmor import AppArmor
+from engine.drivers.linux.logging.connect import NoLogServer, connect_to_log
+from engine.drivers.linux.logging.log_driver import LinuxLogDriver
+from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.runtime import cgroup_plan, gate, plan, scope_plan, systemd
 from engine.drivers.linux.runtime.connection import Connection, Refusal
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
@@ -41,16 +51,6 @@ from engine.drivers.linux.runtime.start_errors import (
     last_complaint,
     start_error,
 )
-from engine.drivers.ports.runtime import (
-    ExecLaunch,
-    Exit,
-    Inventory,
-    Launch,
-    OutOfMemory,
-    Prerequisite,
-    Running,
-    StreamEnd,
-)
 from engine.errors import Fault, PortError
 
 _logger = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ _logger = logging.getLogger(__name__)
 Key = tuple[str, int, str]
 
 if TYPE_CHECKING:
-    from engine.drivers.linux.runtime.supervisor.plans import ContainerPlan, ForeignPlan
+    from engine.drivers.linux.supervisor.protocol.plans import ContainerPlan, ForeignPlan
 
 LOST_EXIT_CODE = 255
 STARTING_DEADLINE_S = 10.0

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from engine.drivers.interfaces.runtime import Launch, Prerequisite
 from engine.drivers.linux.runtime.scope_plan import scope_of
-from engine.drivers.ports.runtime import Launch, Prerequisite
 from engine.errors import PortError
 
 PASSES = b"!!"
@@ -23,7 +23,7 @@ PASSES = b"!!"
 def may_wait(launch: Launch) -> bool:
     """Whether the process may be begun early. No other container may see it, and no other program (a runtime, systemd,
     a log server) may learn of a start that can still be withdrawn. The caller has excluded plugins and the namespaces
-    of other containers (reactors/containers/start.py)."""
+    of other containers (reactors/container/start.py)."""
     linux = launch.spec.get("linux") or {}
     namespaces = {entry["type"]: entry.get("path") or "" for entry in linux.get("namespaces") or ()}
     is_alone = namespaces.get("pid") == "" and "user" not in namespaces

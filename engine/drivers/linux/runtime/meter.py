@@ -14,12 +14,12 @@ from collections.abc import Mapping
 
 import trio
 
+from engine.drivers.interfaces.runtime import Sample
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.host import HostFacts
-from engine.drivers.linux.runtime.supervisor import cgroups
-from engine.drivers.linux.runtime.supervisor.kernel import status_fields
 from engine.drivers.linux.runtime.survivors import describe_survivors
-from engine.drivers.ports.runtime import Sample
+from engine.drivers.linux.supervisor import cgroups
+from engine.drivers.linux.supervisor.kernel import status_fields
 
 NETWORK_COLUMNS = (
     (0, "rx_bytes"), (1, "rx_packets"), (2, "rx_errors"), (3, "rx_dropped"),

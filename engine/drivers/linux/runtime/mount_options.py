@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 if TYPE_CHECKING:
-    from engine.drivers.linux.runtime.supervisor.plans import MountPlan
+    from engine.drivers.linux.supervisor.protocol.plans import MountPlan
 
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC = 1, 2, 4, 8
 MS_REC = 16384
@@ -71,7 +71,7 @@ def parse_options(options: tuple[str, ...]) -> MountOptions:
 
 
 def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
-    """Convert an entry of `spec.mounts` for the supervisor (supervisor/rootfs.py)."""
+    """Convert an entry of `spec.mounts` for the supervisor (init/rootfs.py)."""
     options = parse_options(tuple(mount.get("options") or ()))
     kind = mount.get("type") or ("bind" if options.bind else "")
     attributes, recursive = 0, False

@@ -14,21 +14,21 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from engine.aggregates.values import capabilities
-from engine.aggregates.values.id_map import IdRange, outside
-from engine.aggregates.values.sysctls import sysctl_path
-from engine.drivers.linux.logs.log_driver import LinuxLogDriver
-from engine.drivers.linux.logs.table import log_plan
+from engine.aggregates.values.container import capabilities
+from engine.aggregates.values.container.id_map import IdRange, outside
+from engine.aggregates.values.container.sysctls import sysctl_path
+from engine.drivers.interfaces.runtime import ExecLaunch, Launch, LogSpec, RootFilesystem, Stdio
+from engine.drivers.linux.logging.log_driver import LinuxLogDriver
+from engine.drivers.linux.logging.table import log_plan
 from engine.drivers.linux.runtime import cgroup_plan
 from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, mount_entry
 from engine.drivers.linux.runtime.scope_plan import rounded, scope_of
 from engine.drivers.linux.runtime.seccomp import Filter
-from engine.drivers.ports.runtime import ExecLaunch, Launch, LogSpec, RootFilesystem, Stdio
 from engine.errors import Fault, PortError
 
 if TYPE_CHECKING:
-    from engine.drivers.linux.runtime.supervisor.plans import (
+    from engine.drivers.linux.supervisor.protocol.plans import (
         ContainerPlan,
         ExecPlan,
         ForeignPlan,
@@ -329,7 +329,7 @@ def _brings_devices(mounts: Iterable[MountPlan]) -> bool:
 
 def _proc_of_donor(entry: MountPlan, pid_namespace: str, *, locked: bool) -> MountPlan:
     """Bind-mount the /proc of the container whose pid namespace is shared. A procfs shows the pid namespace of the
-    process that mounts it, and that process stays outside a shared namespace (supervisor/child.py). pid_namespace: its
+    process that mounts it, and that process stays outside a shared namespace (init/child.py). pid_namespace: its
     path. locked: inside a user namespace, the masks on it cannot be removed, so they are included."""
     if entry["type"] != "proc":
         return entry

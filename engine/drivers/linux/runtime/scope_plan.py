@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.values.cpusets import numbers
+from engine.aggregates.values.container.cpusets import numbers
 from engine.drivers.linux.runtime.cgroup_plan import cpu_weight, io_weight, swap_alone
 from engine.drivers.linux.runtime.device_program import DeviceRule
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from engine.drivers.linux.runtime.supervisor.kernel import SIBLING_FLAGS
+from engine.drivers.linux.supervisor.kernel import SIBLING_FLAGS
 
 Instruction = tuple[int, int, int, int]
 LAST_STEPS = frozenset(
@@ -33,7 +33,7 @@ LAST_STEPS = frozenset(
         "setresuid", "setsid", "stat", "statx", "umask", "write",
     )
 )  # fmt: skip
-"""System calls that a child makes between loading its filter early and executing its program (supervisor/child.py,
+"""System calls that a child makes between loading its filter early and executing its program (init/child.py,
 `_run`), including those of Python and libc. It also forks once: see `_may_fork`."""
 
 LOAD, JUMP_EQ, JUMP_GT, JUMP_GE, JUMP, RETURN, AND = 0x20, 0x15, 0x25, 0x35, 0x05, 0x06, 0x54

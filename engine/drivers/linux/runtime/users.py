@@ -19,13 +19,13 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec.structs import replace
 
-from engine.drivers.linux import user_paths
-from engine.drivers.linux.runtime.supervisor import kernel
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.launcher import Launcher, Task, checked
 from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
-from engine.drivers.linux.storage.overlay_view import is_opaque, is_whiteout
+from engine.drivers.linux.storage.tree.overlay_view import is_opaque, is_whiteout
 from engine.drivers.linux.storage.workers import ENTER_CONTAINER, READ_TREES
-from engine.drivers.ports.runtime import RootFilesystem
+from engine.drivers.linux.supervisor import kernel
 from engine.errors import PortError
 from engine.oci.spec import Identity
 
@@ -69,7 +69,7 @@ class _Key(NamedTuple):
 
 
 class LinuxIdentities:
-    """See engine/drivers/ports/identities.py.
+    """See engine/drivers/interfaces/identities.py.
 
     A result that was read from an image serves all containers with the same files. One that was read from a container
     serves only that container, which could have changed its files during the look-up.

@@ -9,9 +9,9 @@ import resource
 import sys
 from collections.abc import Sequence
 
-from engine.drivers.linux.runtime.supervisor import kernel
 from engine.drivers.linux.sandbox import landlock
 from engine.drivers.linux.sandbox.protocol import Confinement, Mount
+from engine.drivers.linux.supervisor import kernel
 
 _PR_CAPBSET_READ = 23
 _CAP_SETPCAP = 8

@@ -23,11 +23,11 @@ import sys
 import threading
 from typing import NoReturn
 
-from engine.drivers.linux.runtime.supervisor import kernel
 from engine.drivers.linux.sandbox.cgroups import PREFIX, Cgroup, Hierarchies, remove_unused
 from engine.drivers.linux.sandbox.confine import clear_bounding_set
 from engine.drivers.linux.sandbox.protocol import DESCRIPTORS_MAX, PACKET_BYTES_MAX, Exit, Launch
 from engine.drivers.linux.sandbox.worker import describe, run_task
+from engine.drivers.linux.supervisor import kernel
 
 _WITH_NETWORK, _WITHOUT_NETWORK = b"1", b"0"
 

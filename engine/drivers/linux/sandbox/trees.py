@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import msgspec
 
-from engine.aggregates.values.id_map import IdMap
+from engine.aggregates.values.container.id_map import IdMap
 from engine.drivers.linux.sandbox.protocol import REQUEST_FD, IdMaps, Mount
 
 

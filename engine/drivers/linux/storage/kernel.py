@@ -11,8 +11,8 @@ import errno
 import fcntl
 import os
 
-from engine.drivers.linux.runtime.supervisor.kernel import mount_overlay_by_descriptors
-from engine.drivers.linux.storage.xattrs import UNPRIVILEGED
+from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED
+from engine.drivers.linux.supervisor.kernel import mount_overlay_by_descriptors
 
 CLONE_NEWNS = 0x00020000
 CLONE_NEWUSER = 0x10000000

@@ -21,7 +21,7 @@ async def tree_sizes(workers: Workers, trees: Mapping[Name, str]) -> dict[Name, 
 
 
 async def changed_sizes(workers: Workers, trees: Mapping[Name, Mapping[str, object]]) -> dict[Name, int]:
-    """Like `tree_sizes`, only for changed files. The trees are described by the fields of tree_comparison.py."""
+    """Like `tree_sizes`, only for changed files. The trees are described by the fields of comparison.py."""
     return await _measured(workers, trees)
 
 

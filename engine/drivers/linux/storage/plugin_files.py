@@ -20,17 +20,17 @@ from pathlib import Path
 
 import trio
 
-from engine.aggregates.values.descriptor import DOCKER_LAYER_GZIP, Descriptor
 from engine.aggregates.values.ids import Digest, short
+from engine.aggregates.values.image.descriptor import DOCKER_LAYER_GZIP, Descriptor
 from engine.aggregates.values.plugins import CONFIG_BYTES_MAX
+from engine.drivers.interfaces.plugins import PIPES, SOCKETS, Plugin, PluginFolders
+from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers, new_output_file
-from engine.drivers.linux.user_paths import mount_points
 from engine.drivers.plugins.sockets import pinned
-from engine.drivers.ports.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.errors import Fault, PortError
 
 logger = logging.getLogger("ishmael.plugins")
@@ -40,7 +40,7 @@ DRAIN_S, LOOK_AGAIN_S = 10.0, 0.02
 
 
 class LinuxPluginFiles:
-    """See engine/drivers/ports/plugins.py."""
+    """See engine/drivers/interfaces/plugins.py."""
 
     def __init__(self, places: Places, workers: Workers, exec_root: str) -> None:
         self._places, self._workers = places, workers

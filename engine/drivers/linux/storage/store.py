@@ -10,21 +10,21 @@ import secrets
 
 import trio
 
-from engine.aggregates.values.id_map import IdMap
+from engine.aggregates.values.container.id_map import IdMap
+from engine.drivers.interfaces.runtime import ConfirmPid
+from engine.drivers.interfaces.storage import RootFilesystems
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.archives import LinuxImageArchives
-from engine.drivers.linux.storage.blobs import LinuxBlobStore
-from engine.drivers.linux.storage.build_trees import LinuxBuildTrees
+from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
+from engine.drivers.linux.storage.container.files import LinuxFiles
+from engine.drivers.linux.storage.container.rootfs import LinuxRootFilesystems
+from engine.drivers.linux.storage.container.vfs import VfsRootFilesystems
 from engine.drivers.linux.storage.driver_choice import OVERLAY, VFS
-from engine.drivers.linux.storage.files import LinuxFiles
+from engine.drivers.linux.storage.image.archives import LinuxImageArchives
+from engine.drivers.linux.storage.image.blobs import LinuxBlobStore
+from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.layers import LinuxLayerStore
 from engine.drivers.linux.storage.paths import Places
-from engine.drivers.linux.storage.rootfs import LinuxRootFilesystems
-from engine.drivers.linux.storage.vfs import VfsRootFilesystems
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.ports.runtime import ConfirmPid
-from engine.drivers.ports.storage import RootFilesystems
 from engine.errors import PortError
 
 _logger = logging.getLogger(__name__)

@@ -17,14 +17,14 @@ from typing import TypeVar
 import msgspec
 from google.protobuf.message import Message
 
-from engine.aggregates.values.cluster import CsiNode
-from engine.aggregates.values.cluster_volume import CsiVolume, Topology, VolumeInfo
-from engine.drivers.linux import user_paths
+from engine.aggregates.values.swarm.cluster import CsiNode
+from engine.aggregates.values.swarm.cluster_volume import CsiVolume, Topology, VolumeInfo
+from engine.drivers.interfaces.csi import MountedVolume
+from engine.drivers.interfaces.plugins import Plugin, Plugins
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.volume.plugged import opened_on_host
-from engine.drivers.ports.csi import MountedVolume
-from engine.drivers.ports.plugins import Plugin, Plugins
 from engine.errors import Fault, PortError
 from engine.rpc.messages import M, sorted_dict
 from engine.rpc.proto import csi_pb2 as pb
@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class CsiStorage:
-    """See engine/drivers/ports/csi.py."""
+    """See engine/drivers/interfaces/csi.py."""
 
     def __init__(self, plugins: Plugins) -> None:
         self._plugins = plugins

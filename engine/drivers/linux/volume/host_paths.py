@@ -9,7 +9,7 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
-from engine.drivers.linux import user_paths
+from engine.drivers.linux.host import user_paths
 from engine.errors import Fault, PortError
 
 
@@ -71,7 +71,7 @@ class LinuxHostPaths:
             os.close(folder)
 
     async def relabel(self, path: str, label: str) -> None:
-        from engine.drivers.linux.selinux import relabel
+        from engine.drivers.linux.host.selinux import relabel
 
         await user_paths.run_apart(path, partial(relabel, path, label), math.inf)  # a large tree takes hours
 

@@ -17,9 +17,10 @@ from functools import partial
 import msgspec
 import trio
 
-from engine.aggregates.values.id_map import IdMap
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
-from engine.drivers.linux import user_paths
+from engine.drivers.interfaces.volume import Fill
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.trees import Bind, Overlay, encode_id_map
 from engine.drivers.linux.storage import kernel, quota
 from engine.drivers.linux.storage.errors import as_port_error
@@ -36,7 +37,6 @@ from engine.drivers.linux.volume.options import (
     size_of,
     validate,
 )
-from engine.drivers.ports.volume import Fill
 from engine.errors import Fault, PortError
 from engine.printable import without_password
 
@@ -50,7 +50,7 @@ _BATCH_MAX = 200
 
 
 class LocalVolumes:
-    """See engine/drivers/ports/volume.py, Volumes."""
+    """See engine/drivers/interfaces/volume.py, Volumes."""
 
     def __init__(self, places: Places, workers: Workers, id_map: IdMap | None = None) -> None:
         self._places = places

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 
 import msgspec
 
-from engine.aggregates.values import go_values
-from engine.aggregates.values.volume_drivers import PLUGIN
+from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.linux.storage import kernel
 from engine.errors import Fault, PortError
+from engine.gocompat import strconv
 
 _VALID = ("type", "o", "device", "size")
 NO_QUOTAS = "quota size requested but no quota support"
@@ -78,7 +78,7 @@ def size_of(options: Mapping[str, str]) -> int:
     """Return the size limit of a volume in bytes; 0 for none. Raises PortError(INVALID)."""
     text = options.get("size", "")
     try:
-        return go_values.binary_bytes(text) if text else 0
+        return strconv.binary_bytes(text) if text else 0
     except ValueError as error:
         raise _invalid(str(error)) from error
 

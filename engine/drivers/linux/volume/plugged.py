@@ -16,17 +16,17 @@ from pathlib import Path
 
 import trio
 
-from engine.aggregates.values.id_map import IdMap
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume_drivers import PLUGIN
-from engine.drivers.linux import user_paths
+from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.drivers.interfaces.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
 from engine.drivers.linux.volume.options import mount_request
-from engine.drivers.ports.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
 from engine.errors import Fault, PortError
 
 

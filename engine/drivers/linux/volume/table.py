@@ -3,6 +3,6 @@ rules."""
 
 from __future__ import annotations
 
-from engine.aggregates.values.volume_drivers import LOCAL, VolumeDriver
+from engine.aggregates.values.volume.drivers import LOCAL, VolumeDriver
 
 VOLUME_DRIVERS: tuple[VolumeDriver, ...] = (LOCAL,)

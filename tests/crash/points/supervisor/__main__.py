@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 HERE = os.path.dirname(os.path.abspath(__file__))
-REAL = os.path.join(HERE, *[".."] * 4, "engine/drivers/linux/runtime/supervisor")
+REAL = os.path.join(HERE, *[".."] * 4, "engine/drivers/linux/supervisor")
 REAL = os.path.realpath(REAL)
 
 sys.path.insert(0, os.path.dirname(HERE))
@@ -21,7 +21,9 @@ from control import VARIABLE, Control  # type: ignore[import-not-found] # noqa: 
 CONTROL: Any = Control(os.environ[VARIABLE])
 QUIET = ("run", "_is_abandoned", "<lambda>", "<listcomp>", "<genexpr>", "<dictcomp>", "<setcomp>")
 
-BY_THE_CLOCK = frozenset({"loop.turn", "groups.sweep", "journal.write", "ooms.count", "ooms._look", "ooms._grown"})
+BY_THE_CLOCK = frozenset(
+    {"loop.turn", "container_cgroups.sweep", "journal.write", "ooms.count", "ooms._look", "ooms._grown"}
+)
 """Functions that are called periodically. The work that they find is in separate functions."""
 
 
@@ -36,7 +38,7 @@ def watch(frame: FrameType, event: str, argument: object) -> None:
 if __name__ == "__main__":
     sys.setprofile(watch)
     sys.path.insert(0, os.path.dirname(REAL))
-    vars(importlib.import_module("supervisor.copier"))["IDLE_S"] = 86_400  # points must not depend on the clock
+    vars(importlib.import_module("supervisor.copier.copier"))["IDLE_S"] = 86_400  # points must not depend on the clock
     path = os.path.join(REAL, "__main__.py")
     with open(path) as source:
         program = compile(source.read(), path, "exec")

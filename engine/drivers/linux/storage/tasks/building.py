@@ -13,15 +13,15 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.file_contents import read_file, read_small_files
-from engine.drivers.linux.storage.rooted import NotRegularError, Root, split, walk
-from engine.drivers.linux.storage.selecting import matches, new_mode, selection
-from engine.drivers.linux.storage.tar_reader import TarError, TarReader
-from engine.drivers.linux.storage.tar_writer import TreeWriter, left_out
-from engine.drivers.linux.storage.tree_copy import AS_IT_IS, Attributes, Copier
-from engine.drivers.linux.storage.tree_digest import TreeDigest
-from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError, remove_tree
+from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.reader import TarError, TarReader
+from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError, remove_tree
+from engine.drivers.linux.storage.tar.writer import TreeWriter, left_out
+from engine.drivers.linux.storage.tree.build_copy import AS_IT_IS, Attributes, Copier
+from engine.drivers.linux.storage.tree.digest import TreeDigest
+from engine.drivers.linux.storage.tree.file_contents import read_file, read_small_files
+from engine.drivers.linux.storage.tree.rooted import NotRegularError, Root, split, walk
+from engine.drivers.linux.storage.tree.selecting import matches, new_mode, selection
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import Action, EditFields, NamedOwner
@@ -31,7 +31,7 @@ _USER_FILE_BYTES_MAX = 10 << 20
 
 def edit_tree(fields: EditFields) -> None:
     """Apply file operations to one tree, in order. Each action has its `kind`, `source` (an index into sources, -1 for
-    none) and the fields of engine/build/operations.py."""
+    none) and the fields of engine/llb/operations.py."""
     target = Root(fields["target"])
     if fields["upper"] is not None:
         target.upper = Root(fields["upper"])

@@ -17,12 +17,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.rooted import Root
-from engine.drivers.linux.storage.tar_reader import TarError, TarReader
-from engine.drivers.linux.storage.tar_writer import TreeWriter
+from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.reader import TarError, TarReader
+from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.tar.writer import TreeWriter
 from engine.drivers.linux.storage.tasks.users import read_file, resolve_user
-from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.tree.rooted import Root
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields

@@ -13,10 +13,10 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from engine.drivers.linux.runtime.supervisor import kernel
 from engine.drivers.linux.sandbox.protocol import Mount, TaskError
 from engine.drivers.linux.sandbox.root import NO_DEVICES, NO_PROGRAMS, cover, enter_empty_root, unshare_mounts
 from engine.drivers.linux.storage.kernel import openat2
+from engine.drivers.linux.supervisor import kernel
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import RootFields

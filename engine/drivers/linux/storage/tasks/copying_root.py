@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.storage.copying import Copy, copy_over, copy_tree
+from engine.drivers.linux.storage.tree.copying import Copy, copy_over, copy_tree
 
 
 def copy_root(fields: dict[str, Any]) -> None:

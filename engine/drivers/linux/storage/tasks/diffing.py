@@ -14,17 +14,17 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.overlay_view import (
+from engine.drivers.linux.storage.tar.unpack import OPAQUE_MARKER, WHITEOUT_PREFIX
+from engine.drivers.linux.storage.tar.writer import TreeWriter, header, left_out
+from engine.drivers.linux.storage.tree.comparison import ADDED, DELETED, MODIFIED, archive_compared, compared
+from engine.drivers.linux.storage.tree.overlay_view import (
     is_opaque,
     is_redirected,
     is_whiteout,
     lower_entry,
     names_below,
 )
-from engine.drivers.linux.storage.spilling import sorted_names
-from engine.drivers.linux.storage.tar_writer import TreeWriter, header, left_out
-from engine.drivers.linux.storage.tree_comparison import ADDED, DELETED, MODIFIED, archive_compared, compared
-from engine.drivers.linux.storage.unpack import OPAQUE_MARKER, WHITEOUT_PREFIX
+from engine.drivers.linux.storage.tree.spilling import sorted_names
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import DiffFields

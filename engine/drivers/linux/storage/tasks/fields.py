@@ -98,7 +98,7 @@ class Owner(TypedDict):
 
 
 class Action(TypedDict, total=False):
-    """A file operation of a build step: the fields of its kind (engine/build/operations.py), its kind, and its source:
+    """A file operation of a build step: the fields of its kind (engine/llb/operations.py), its kind, and its source:
     an index into sources, or -1."""
 
     kind: str

@@ -14,8 +14,8 @@ import os
 from typing import Any
 
 from engine.drivers.linux.storage import kernel
-from engine.drivers.linux.storage.copying import Copy, copy_directory_attributes, copy_entries
-from engine.drivers.linux.storage.unpack import remove_tree
+from engine.drivers.linux.storage.tar.unpack import remove_tree
+from engine.drivers.linux.storage.tree.copying import Copy, copy_directory_attributes, copy_entries
 
 STAGING = b".ishmael-fill"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC

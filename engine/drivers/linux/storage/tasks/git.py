@@ -27,7 +27,7 @@ _TIME_DIGITS_MAX = 10
 
 
 def check_out(fields: dict[str, Any]) -> dict[str, Any]:
-    """Check out into an empty directory, and return the fields of a `Commit` (drivers/ports/repositories.py).
+    """Check out into an empty directory, and return the fields of a `Commit` (drivers/interfaces/repositories.py).
 
     Args:
         fields: directory; url, without credentials; authorization, a header's value or ""; agent, the descriptor of an

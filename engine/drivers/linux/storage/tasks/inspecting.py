@@ -15,16 +15,16 @@ from itertools import islice
 from typing import Any
 
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError
-from engine.drivers.linux.storage import packets
-from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.overlay_view import is_opaque
-from engine.drivers.linux.storage.rooted import Root, split, walk
-from engine.drivers.linux.storage.spilling import Table, sorted_names
-from engine.drivers.linux.storage.tar_reader import REGULAR, TarError, TarReader
-from engine.drivers.linux.storage.tar_writer import TreeWriter
+from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.reader import REGULAR, TarError, TarReader
+from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker
+from engine.drivers.linux.storage.tar.writer import TreeWriter
 from engine.drivers.linux.storage.tasks.synchronizing import described
-from engine.drivers.linux.storage.tree_comparison import archive_compared
-from engine.drivers.linux.storage.unpack import Rules, Unpacker
+from engine.drivers.linux.storage.tree import packets
+from engine.drivers.linux.storage.tree.comparison import archive_compared
+from engine.drivers.linux.storage.tree.overlay_view import is_opaque
+from engine.drivers.linux.storage.tree.rooted import Root, split, walk
+from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
 
 ENTRIES_MAX = 100_000
 Fields = dict[str, Any]

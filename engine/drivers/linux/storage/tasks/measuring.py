@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.storage.kernel import NO_DIRECTORY
-from engine.drivers.linux.storage.rooted import Root, joined
-from engine.drivers.linux.storage.spilling import Table, inode_of
-from engine.drivers.linux.storage.tree_comparison import changed_size
+from engine.drivers.linux.storage.tree.comparison import changed_size
+from engine.drivers.linux.storage.tree.rooted import Root, joined
+from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import DiffFields
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def measure(fields: dict[str, Any]) -> list[int]:
     """Return the size of each tree; -1 if it cannot be read. fields: trees, each a path, or the fields of
-    tree_comparison.py to count only changed files."""
+    comparison.py to count only changed files."""
     return [_measured(tree) for tree in fields["trees"]]
 
 

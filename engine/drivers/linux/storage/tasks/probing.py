@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from engine.drivers.linux.storage.xattrs import OPAQUE_XATTR
+from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR
 
 
 def probe_overlay(fields: dict[str, Any]) -> None:

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.decompress import GZIP, MAGIC_BYTES, ZSTD, CompressionError, plain_source
-from engine.drivers.linux.storage.tar_reader import LINK, REGULAR, SYMLINK, TarError, TarReader
+from engine.drivers.linux.storage.tar.decompress import GZIP, MAGIC_BYTES, ZSTD, CompressionError, plain_source
+from engine.drivers.linux.storage.tar.reader import LINK, REGULAR, SYMLINK, TarError, TarReader
 
 if TYPE_CHECKING:
     from engine.drivers.linux.storage.tasks.fields import ArchiveLink, ArchiveMember, WrittenFile

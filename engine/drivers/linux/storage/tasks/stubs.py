@@ -9,8 +9,8 @@ import os
 import stat
 from typing import Any
 
-from engine.drivers.linux.storage.overlay_view import is_opaque
-from engine.drivers.linux.storage.rooted import Root, split
+from engine.drivers.linux.storage.tree.overlay_view import is_opaque
+from engine.drivers.linux.storage.tree.rooted import Root, split
 
 
 def remove_stubs(fields: dict[str, Any]) -> None:

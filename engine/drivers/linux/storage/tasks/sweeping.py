@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from engine.drivers.linux.storage.inode_placement import Deletions
-from engine.drivers.linux.storage.unpack import remove_tree
+from engine.drivers.linux.storage.tar.unpack import remove_tree
 
 _NICENESS = 10
 """Low priority, because nothing waits for it."""

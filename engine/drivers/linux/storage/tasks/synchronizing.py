@@ -16,13 +16,13 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage import packets
-from engine.drivers.linux.storage.file_contents import read_small_files
-from engine.drivers.linux.storage.listings import skip_if_same
-from engine.drivers.linux.storage.packets import Entry, Packet, PacketError
-from engine.drivers.linux.storage.rooted import ParentDirectory, Root, count_entries, walk
-from engine.drivers.linux.storage.spilling import Table, inode_of
-from engine.drivers.linux.storage.xattrs import DIGEST_XATTR, is_private
+from engine.drivers.linux.storage.builder.listings import skip_if_same
+from engine.drivers.linux.storage.tree import packets
+from engine.drivers.linux.storage.tree.file_contents import read_small_files
+from engine.drivers.linux.storage.tree.packets import Entry, Packet, PacketError
+from engine.drivers.linux.storage.tree.rooted import ParentDirectory, Root, count_entries, walk
+from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.xattrs import DIGEST_XATTR, is_private
 
 ENTRIES_MAX = 10_000_000
 REQUESTS_MAX = 2048

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.copying import copy_tree
-from engine.drivers.linux.storage.decompress import CompressionError, plain_source
-from engine.drivers.linux.storage.inheritance import inherit
-from engine.drivers.linux.storage.tar_reader import TarError, TarReader
-from engine.drivers.linux.storage.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.inheritance import inherit
+from engine.drivers.linux.storage.tar.reader import TarError, TarReader
+from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.tree.copying import copy_tree
 
 _CHUNKS_AHEAD = 4
 

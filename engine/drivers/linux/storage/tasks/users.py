@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.rooted import NotRegularError, Root
+from engine.drivers.linux.storage.tree.rooted import NotRegularError, Root
 
 ID_MAX = 2**31 - 1
 DIGITS_MAX = 19

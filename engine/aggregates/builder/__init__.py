@@ -1,0 +1,1 @@
+"""The aggregates of the builder: a build, and the build cache."""

@@ -1,0 +1,295 @@
+"""A build: its request, its steps with their inputs, and its outcome.
+
+The result of a step outlives its build: a later step with the same key uses it (engine/projections/steps.py). Progress
+and output are not events. The log has only the names of build arguments, never their values, because users pass secrets
+in them. Small aggregate in one module.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import ImageID
+
+Tree = tuple[str, ...]
+"""The parts of a file tree, lowest first: ChainIDs of layers, and ids of what steps wrote
+(interfaces/build_trees.py)."""
+
+
+class Step(msgspec.Struct, frozen=True, kw_only=True):
+    """A step that has a result.
+
+    key: identifies everything that the result depends on. operation, inputs: the parts of the key; an input's part
+    covers only what the step read of it.
+    files: the paths that the step read, "" for an input that was used as a whole.
+    parts: what the step wrote itself; the first has the id of its process. outputs: a tree for each result.
+    duration_ns: 0 if the result was found in the cache. run: set for a step that was executed although its key was
+    known (`--no-cache`), so that results based on the old one are not used for the new one.
+    made_at: set for a result from an imported cache: when its builder made it, ns.
+    settings: see engine/llb/keys.py, `settings`.
+    """
+
+    key: str
+    name: str
+    operation: str
+    inputs: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
+    parts: tuple[str, ...] = ()
+    outputs: tuple[Tree, ...] = ()
+    duration_ns: int = 0
+    run: str = ""
+    made_at: int = 0
+    settings: Mapping[str, str] = {}
+
+
+class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of a client's folder that changed since they were last sent. folder: identifies the folder. names: the
+    first changed files. count: the number of all."""
+
+    folder: str
+    count: int
+    names: tuple[str, ...] = ()
+
+
+class BuildCommand(Command, frozen=True, kw_only=True):
+    build_id: str
+    at: int
+
+    @property
+    def key(self) -> str:
+        return self.build_id
+
+
+class BeginBuild(BuildCommand, frozen=True, kw_only=True):
+    """frontend: the frontend that makes the graph, "" if the client sent a graph. options: the frontend's options,
+    without values that may be secret. names: the names for the image. reference: the client's own name for the
+    build."""
+
+    BEGINS: ClassVar[bool] = True
+    frontend: str = ""
+    options: Mapping[str, str] = {}
+    names: tuple[str, ...] = ()
+    reference: str = ""
+
+
+class BeginStep(BuildCommand, frozen=True, kw_only=True):
+    """part: where the step writes; its process has the same id."""
+
+    part: str
+    step_key: str
+    name: str
+
+
+class ReportStepDone(BuildCommand, frozen=True, kw_only=True):
+    step: Step
+
+
+class ReportStepsFound(BuildCommand, frozen=True, kw_only=True):
+    """Steps whose results were in the cache, and changed files of the client. One command reports everything since the
+    last one."""
+
+    steps: tuple[Step, ...]
+    changed: tuple[ChangedFiles, ...] = ()
+
+
+class ReportStepFailed(BuildCommand, frozen=True, kw_only=True):
+    part: str
+    error: str
+
+
+class ReportBuildFinished(BuildCommand, frozen=True, kw_only=True):
+    """images: the images that the build made; empty when the result went to the client."""
+
+    images: tuple[ImageID, ...] = ()
+
+
+class ReportBuildFailed(BuildCommand, frozen=True, kw_only=True):
+    error: str
+    cancelled: bool = False
+
+
+class BuildStarted(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "build.started"
+    at: int
+    frontend: str = ""
+    options: Mapping[str, str] = {}
+    names: tuple[str, ...] = ()
+    reference: str = ""
+
+
+class BuildFilesChanged(Event, frozen=True, kw_only=True):
+    """The client's files differ from those of its last build. The event explains to users why a step was executed
+    again."""
+
+    NAME: ClassVar[str] = "build.files_changed"
+    at: int
+    files: ChangedFiles
+
+
+class BuildStepStarted(Event, frozen=True, kw_only=True):
+    """The intent to execute a step that has effects."""
+
+    NAME: ClassVar[str] = "build.step_started"
+    at: int
+    part: str
+    key: str
+    name: str
+
+
+class BuildStepDone(Event, frozen=True, kw_only=True):
+    """found: the result existed already."""
+
+    NAME: ClassVar[str] = "build.step_done"
+    at: int
+    step: Step
+    found: bool = False
+
+
+class BuildStepFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "build.step_failed"
+    at: int
+    part: str
+    error: str
+
+
+class BuildFinished(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "build.finished"
+    at: int
+    images: tuple[ImageID, ...] = ()
+
+
+class BuildFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "build.failed"
+    at: int
+    error: str
+
+
+class BuildCancelled(Event, frozen=True, kw_only=True):
+    """The client disconnected or cancelled the build, or the engine stopped."""
+
+    NAME: ClassVar[str] = "build.cancelled"
+    at: int
+    why: str
+
+
+class BuildStatus(enum.Enum):
+    ABSENT = "absent"
+    RUNNING = "running"
+    FINISHED = "finished"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+
+class BuildState(msgspec.Struct, frozen=True, kw_only=True):
+    """running: the parts that steps are writing now."""
+
+    build_id: str
+    status: BuildStatus = BuildStatus.ABSENT
+    started_at: int = 0
+    running: frozenset[str] = frozenset()
+
+
+BuildEvent = (
+    BuildStarted
+    | BuildFilesChanged
+    | BuildStepStarted
+    | BuildStepDone
+    | BuildStepFailed
+    | BuildFinished
+    | BuildFailed
+    | BuildCancelled
+)
+BuildCommands = (
+    BeginBuild
+    | BeginStep
+    | ReportStepDone
+    | ReportStepsFound
+    | ReportStepFailed
+    | ReportBuildFinished
+    | ReportBuildFailed
+)
+
+_RUNNING = BuildStatus.RUNNING
+TRANSITIONS: dict[tuple[BuildStatus, type[Event]], tuple[BuildStatus, str]] = {
+    (BuildStatus.ABSENT, BuildStarted): (_RUNNING, "user"),
+    (_RUNNING, BuildFilesChanged): (_RUNNING, "client"),
+    (_RUNNING, BuildStepStarted): (_RUNNING, "solver"),
+    (_RUNNING, BuildStepDone): (_RUNNING, "solver"),
+    (_RUNNING, BuildStepFailed): (_RUNNING, "solver"),
+    (_RUNNING, BuildFinished): (BuildStatus.FINISHED, "solver"),
+    (_RUNNING, BuildFailed): (BuildStatus.FAILED, "solver"),
+    (_RUNNING, BuildCancelled): (BuildStatus.CANCELLED, "solver"),
+}
+
+
+def evolve(state: BuildState, event: BuildEvent) -> BuildState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    match event:
+        case BuildStarted():
+            return replace(state, status=row[0], started_at=event.at)
+        case BuildFilesChanged():
+            return state
+        case BuildStepStarted():
+            return replace(state, running=state.running | {event.part})
+        case BuildStepDone():
+            return replace(state, running=state.running - set(event.step.parts))
+        case BuildStepFailed():
+            return replace(state, running=state.running - {event.part})
+        case BuildFinished() | BuildFailed() | BuildCancelled():
+            return replace(state, status=row[0], running=frozenset())
+        case _:
+            assert_never(event)
+
+
+def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
+    """Reports about a build that has ended change nothing."""
+    if isinstance(command, BeginBuild):
+        assert state.status is BuildStatus.ABSENT, "build ids are drawn at random"
+        begun = BuildStarted(
+            at=command.at,
+            frontend=command.frontend,
+            options=command.options,
+            names=command.names,
+            reference=command.reference,
+        )
+        return (begun,)
+    if state.status is not BuildStatus.RUNNING:
+        return ()
+    match command:
+        case BeginStep():
+            return (BuildStepStarted(at=command.at, part=command.part, key=command.step_key, name=command.name),)
+        case ReportStepDone():
+            return (BuildStepDone(at=command.at, step=command.step),)
+        case ReportStepsFound():
+            changed = (BuildFilesChanged(at=command.at, files=files) for files in command.changed)
+            found = (BuildStepDone(at=command.at, step=step, found=True) for step in command.steps)
+            return (*changed, *found)
+        case ReportStepFailed():
+            return (BuildStepFailed(at=command.at, part=command.part, error=command.error),)
+        case ReportBuildFinished():
+            return (BuildFinished(at=command.at, images=command.images),)
+        case ReportBuildFailed(cancelled=True):
+            return (BuildCancelled(at=command.at, why=command.error),)
+        case ReportBuildFailed():
+            return (BuildFailed(at=command.at, error=command.error),)
+        case _:
+            assert_never(command)
+
+
+DECIDER: Decider[BuildState] = Decider(
+    name="build",
+    initial=lambda key: BuildState(build_id=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status in (BuildStatus.FINISHED, BuildStatus.FAILED, BuildStatus.CANCELLED),
+    commands=BuildCommands.__args__,
+    events=BuildEvent.__args__,
+    endings=(BuildFinished, BuildFailed, BuildCancelled),
+)

@@ -1,0 +1,1 @@
+"""The aggregates of images: an image, a transfer, and the content store."""

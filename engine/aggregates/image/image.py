@@ -1,0 +1,505 @@
+"""An image: identified by the digest of its configuration, named by references, made of layers that images can share.
+
+The event holds what lists and decisions need. The configuration itself, with its environment, stays in its blob. Which
+layers and blobs may be deleted is computed from all images and containers, not counted.
+
+Small aggregate in one module: commands, events, state, lifecycle, decide.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping, Sequence
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event, Retention
+from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import parse as parse_reference
+from engine.errors import Reason, Rejected
+
+BUILDS_KEPT = 16
+"""Every build from the cache has the same image as its result, so the state has only the first and the newest."""
+
+
+class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
+    """One layer: the blob as received, and the tree unpacked from it. size: bytes unpacked."""
+
+    diff_id: DiffID
+    chain_id: ChainID
+    blob: Descriptor
+    size: int
+
+
+class BaseImage(msgspec.Struct, frozen=True, kw_only=True):
+    """What a build asked a registry for when it got an image.
+
+    reference: canonical. digest: what the reference stood for, the digest of a manifest or an index.
+    """
+
+    reference: str
+    platform: Platform
+    digest: Digest
+    fetched_at: int
+
+    @property
+    def repository_digest(self) -> str:
+        return f"{parse_reference(self.reference).repository}@{self.digest}"
+
+
+class ImageCommand(Command, frozen=True, kw_only=True):
+    image_id: ImageID
+
+    @property
+    def key(self) -> str:
+        return self.image_id
+
+
+class AddImage(ImageCommand, frozen=True, kw_only=True):
+    """All content is stored and verified. For an existing image, only `build` counts. created_at: from the image's
+    configuration (ns, 0 if unknown). at: when it was added here. manifest: None if the image never had one."""
+
+    at: int
+    platform: Platform
+    created_at: int
+    layers: tuple[ImageLayer, ...]
+    config: Descriptor
+    manifest: Descriptor | None
+    labels: Mapping[str, str]
+    parent: ImageID = ImageID("")
+    origin: str = ""
+    """The operation that added it: `pull`, `load`, `import`, `commit`, `build`."""
+    build: str = ""
+    """The reference of the build that made it."""
+
+
+class TagImage(ImageCommand, frozen=True, kw_only=True):
+    """reference: canonical, with a tag; its name must be moved in the same transaction (names.py). index: the digest of
+    the index that the name refers to, if it refers to an index with this image."""
+
+    at: int
+    reference: str
+    index: Digest = Digest("")
+
+
+class UntagImage(ImageCommand, frozen=True, kw_only=True):
+    """reference: canonical, a tag or a repository digest."""
+
+    reference: str
+
+
+class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
+    """reference: `docker.io/library/alpine@sha256:...`, the digest that this repository has for the image."""
+
+    reference: str
+
+
+class RecordBaseImage(ImageCommand, frozen=True, kw_only=True):
+    """A build has fetched the image. That gives it no name, so the next build asks the registry again."""
+
+    base: BaseImage
+
+
+class RecordIndex(ImageCommand, frozen=True, kw_only=True):
+    """The image is part of an index, with this manifest. All blobs are stored. See `Membership`."""
+
+    index: Descriptor
+    manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
+    """A layer that was made on this host has been compressed for a push. layer: the digest of its uncompressed blob.
+    blob: the compressed one, which is kept."""
+
+    layer: Digest
+    blob: Descriptor
+
+
+class RequireImage(ImageCommand, frozen=True, kw_only=True):
+    """Changes nothing; rejected if the image is missing or being removed. Executed in one transaction with the creation
+    of something from the image, so that a concurrent removal cannot delete its layers."""
+
+
+class NoteImage(ImageCommand, frozen=True, kw_only=True):
+    """Record an action that does not change the image (save), for `/events`."""
+
+    action: str
+
+
+class RemoveImage(ImageCommand, frozen=True, kw_only=True):
+    at: int
+
+
+class ReportImageRemoved(ImageCommand, frozen=True, kw_only=True):
+    """layers, blobs: deleted with the image, because nothing else used them."""
+
+    layers: tuple[ChainID, ...]
+    blobs: tuple[Digest, ...] = ()
+
+
+class ImageAdded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "image.added"
+    at: int
+    platform: Platform
+    created_at: int
+    layers: tuple[ImageLayer, ...]
+    config: Descriptor
+    manifest: Descriptor | None = None
+    labels: Mapping[str, str] = {}
+    parent: ImageID = ImageID("")
+    origin: str = ""
+
+
+class ImageBuilt(Event, frozen=True, kw_only=True):
+    """The image is the result of a build. build: its reference in `docker buildx history`."""
+
+    NAME: ClassVar[str] = "image.built"
+    at: int
+    build: str
+
+
+class ImageTagged(Event, frozen=True, kw_only=True):
+    """index: the digest of the index that the name refers to; "" if it refers to the image itself."""
+
+    NAME: ClassVar[str] = "image.tagged"
+    at: int
+    reference: str
+    index: Digest = Digest("")
+
+
+class ImageUntagged(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "image.untagged"
+    reference: str
+
+
+class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "image.repository_digest_recorded"
+    reference: str
+
+
+class ImageFetchedForBuild(Event, frozen=True, kw_only=True):
+    """A build has fetched the image from a registry, without giving it a name."""
+
+    NAME: ClassVar[str] = "image.fetched_for_build"
+    base: BaseImage
+
+
+class ImageIndexed(Event, frozen=True, kw_only=True):
+    """The image is part of an index. The fields are those of `Membership`."""
+
+    NAME: ClassVar[str] = "image.indexed"
+    index: Descriptor
+    manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class LayerCompressed(Event, frozen=True, kw_only=True):
+    """layer: digest of the uncompressed blob. blob: the compressed one."""
+
+    NAME: ClassVar[str] = "image.layer_compressed"
+    layer: Digest
+    blob: Descriptor
+
+
+class ImageNoted(Event, frozen=True, kw_only=True):
+    """An action that changes no state but appears in `/events`, in Docker's words: save."""
+
+    NAME: ClassVar[str] = "image.noted"
+    RETENTION: ClassVar[Retention] = Retention.LOW
+    action: str
+
+
+class ImageRemoveRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "image.remove_requested"
+    at: int
+
+
+class ImageRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "image.removed"
+    layers: tuple[ChainID, ...] = ()
+    blobs: tuple[Digest, ...] = ()
+
+
+ImageEvent = (
+    ImageAdded
+    | ImageBuilt
+    | ImageTagged
+    | ImageUntagged
+    | RepositoryDigestRecorded
+    | ImageFetchedForBuild
+    | ImageIndexed
+    | LayerCompressed
+    | ImageNoted
+    | ImageRemoveRequested
+    | ImageRemoved
+)
+
+
+class ImageStatus(enum.Enum):
+    ABSENT = "absent"
+    READY = "ready"
+    REMOVING = "removing"
+
+
+TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
+    (ImageStatus.ABSENT, ImageAdded): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageBuilt): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageFetchedForBuild): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageIndexed): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, LayerCompressed): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageNoted): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, ImageRemoveRequested): (ImageStatus.REMOVING, "user"),
+    (ImageStatus.REMOVING, ImageRemoved): (ImageStatus.ABSENT, "images reactor"),
+}
+
+
+class Membership(msgspec.Struct, frozen=True, kw_only=True):
+    """An index that contains the image, and the image's manifest in it. An index that was built or loaded here
+    also has layers: the blobs that this manifest names, lowest first; and attestations: their manifest, followed by the
+    blobs in it."""
+
+    index: Descriptor
+    manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class ImageState(msgspec.Struct, frozen=True, kw_only=True):
+    """references: tags; repository_digests: `repo@digest`; both canonical. tagged_at: time of the newest tag.
+    compressed: for layers stored uncompressed, the compressed blob for registries, by the digest of the uncompressed
+    one. indexes: the indexes that contain the image, by digest. tagged_indexes: tags that refer to one of these
+    indexes. sources: all repository digests that it ever had. builds: references and times, oldest first. bases: the
+    latest fetch by a build for each reference and platform."""
+
+    image_id: ImageID
+    status: ImageStatus = ImageStatus.ABSENT
+    added_at: int = 0
+    created_at: int = 0
+    platform: Platform | None = None
+    layers: tuple[ImageLayer, ...] = ()
+    config: Descriptor | None = None
+    manifest: Descriptor | None = None
+    labels: Mapping[str, str] = {}
+    parent: ImageID = ImageID("")
+    references: frozenset[str] = frozenset()
+    repository_digests: frozenset[str] = frozenset()
+    tagged_at: int = 0
+    compressed: Mapping[Digest, Descriptor] = {}
+    indexes: Mapping[Digest, Membership] = {}
+    tagged_indexes: Mapping[str, Digest] = {}
+    sources: frozenset[str] = frozenset()
+    builds: tuple[tuple[str, int], ...] = ()
+    bases: tuple[BaseImage, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """The size of all layers unpacked, in bytes."""
+        return sum(layer.size for layer in self.layers)
+
+    @property
+    def blobs(self) -> frozenset[Digest]:
+        """All blobs of the image in the blob store."""
+        parts = [self.config, self.manifest, *self.compressed.values(), *(layer.blob for layer in self.layers)]
+        for member in self.indexes.values():
+            parts += [member.index, member.manifest, *member.layers, *member.attestations]
+        return frozenset(part.digest for part in parts if part is not None)
+
+    @property
+    def chain(self) -> tuple[ChainID, ...]:
+        """ChainIDs of the layers, lowest first."""
+        return tuple(layer.chain_id for layer in self.layers)
+
+    def as_in(self, index: Digest) -> ImageState:
+        """Return the image with the manifest and the blobs that it has in an index that was built or loaded here."""
+        member = self.indexes[index]
+        if len(member.layers) != len(self.layers):
+            return self
+        return replace(self, manifest=member.manifest, layers=with_blobs(self.layers, member.layers))
+
+
+def with_blobs(layers: Sequence[ImageLayer], blobs: Sequence[Descriptor]) -> tuple[ImageLayer, ...]:
+    """Return the same layers with blobs of another compression."""
+    return tuple(replace(layer, blob=blob) for layer, blob in zip(layers, blobs, strict=True))
+
+
+def initial(key: str) -> ImageState:
+    return ImageState(image_id=ImageID(key))
+
+
+def evolve(state: ImageState, event: ImageEvent) -> ImageState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    status = row[0]
+    match event:
+        case ImageAdded():
+            return replace(
+                state,
+                status=status,
+                added_at=event.at,
+                created_at=event.created_at,
+                platform=event.platform,
+                layers=event.layers,
+                config=event.config,
+                manifest=event.manifest,
+                labels=event.labels,
+                parent=event.parent,
+            )
+        case ImageBuilt():
+            first, *later = (*state.builds, (event.build, event.at))
+            return replace(state, builds=(first, *later[1 - BUILDS_KEPT :]))
+        case ImageTagged():
+            others = _without(state.tagged_indexes, event.reference)
+            return replace(
+                state,
+                references=state.references | {event.reference},
+                tagged_at=event.at,
+                tagged_indexes={**others, event.reference: event.index} if event.index else others,
+            )
+        case ImageUntagged():
+            return replace(
+                state,
+                references=state.references - {event.reference},
+                repository_digests=state.repository_digests - {event.reference},
+                tagged_indexes=_without(state.tagged_indexes, event.reference),
+            )
+        case RepositoryDigestRecorded():
+            new = {event.reference}
+            return replace(state, repository_digests=state.repository_digests | new, sources=state.sources | new)
+        case ImageFetchedForBuild(base=base):
+            earlier = (old for old in state.bases if (old.reference, old.platform) != (base.reference, base.platform))
+            return replace(state, bases=(*earlier, base), sources=state.sources | {base.repository_digest})
+        case ImageIndexed():
+            member = Membership(
+                index=event.index, manifest=event.manifest, layers=event.layers, attestations=event.attestations
+            )
+            return replace(state, indexes={**state.indexes, event.index.digest: member})
+        case LayerCompressed():
+            return replace(state, compressed={**state.compressed, event.layer: event.blob})
+        case ImageNoted():
+            return state
+        case ImageRemoveRequested():
+            return replace(state, status=status)
+        case ImageRemoved():
+            return ImageState(image_id=state.image_id)
+        case _:
+            assert_never(event)
+
+
+def _without(mapping: Mapping[str, Digest], key: str) -> Mapping[str, Digest]:
+    return {name: value for name, value in mapping.items() if name != key}
+
+
+ImageCommands = (
+    AddImage
+    | TagImage
+    | UntagImage
+    | RecordRepositoryDigest
+    | RecordBaseImage
+    | RecordIndex
+    | RecordCompressedLayer
+    | RequireImage
+    | NoteImage
+    | RemoveImage
+    | ReportImageRemoved
+)
+
+
+def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
+    if state.status is ImageStatus.ABSENT and not isinstance(command, AddImage | NoteImage | ReportImageRemoved):
+        raise Rejected(Reason.NOT_FOUND, f"No such image: {state.image_id}")
+    match command:
+        case AddImage():
+            return _add(state, command)
+        case TagImage():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            index = state.tagged_indexes.get(command.reference, "")
+            known = command.reference in state.references and index == command.index
+            return () if known else (ImageTagged(at=command.at, reference=command.reference, index=command.index),)
+        case UntagImage():
+            known = command.reference in state.references | state.repository_digests
+            return (ImageUntagged(reference=command.reference),) if known else ()
+        case RecordRepositoryDigest():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            known = command.reference in state.repository_digests
+            return () if known else (RepositoryDigestRecorded(reference=command.reference),)
+        case RecordBaseImage():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            return (ImageFetchedForBuild(base=command.base),)
+        case RecordIndex():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            member = state.indexes.get(command.index.digest)
+            known = member is not None and bool(member.attestations or not command.attestations)
+            indexed = ImageIndexed(
+                index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
+            )
+            return () if known else (indexed,)
+        case RecordCompressedLayer():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            known = command.layer in state.compressed
+            return () if known else (LayerCompressed(layer=command.layer, blob=command.blob),)
+        case RequireImage():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.NOT_FOUND, f"No such image: {state.image_id}")
+            return ()
+        case NoteImage():
+            return (ImageNoted(action=command.action),) if state.status is ImageStatus.READY else ()
+        case RemoveImage():
+            if state.status is ImageStatus.REMOVING:
+                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+            names = sorted(state.references | state.repository_digests)
+            return (*(ImageUntagged(reference=name) for name in names), ImageRemoveRequested(at=command.at))
+        case ReportImageRemoved():
+            removing = state.status is ImageStatus.REMOVING
+            return (ImageRemoved(layers=command.layers, blobs=command.blobs),) if removing else ()
+        case _:
+            assert_never(command)
+
+
+def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:
+    if state.status is ImageStatus.REMOVING:
+        raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
+    is_new_build = command.build and command.build not in dict(state.builds)
+    built = (ImageBuilt(at=command.at, build=command.build),) if is_new_build else ()
+    if state.status is ImageStatus.READY:
+        return built
+    return (
+        ImageAdded(
+            at=command.at,
+            platform=command.platform,
+            created_at=command.created_at,
+            layers=command.layers,
+            config=command.config,
+            manifest=command.manifest,
+            labels=command.labels,
+            parent=command.parent,
+            origin=command.origin,
+        ),
+        *built,
+    )
+
+
+DECIDER: Decider[ImageState] = Decider(
+    name="image",
+    initial=initial,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is ImageStatus.ABSENT,
+    commands=ImageCommands.__args__,
+    events=ImageEvent.__args__,
+    endings=(ImageRemoved,),
+)

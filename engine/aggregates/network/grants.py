@@ -1,0 +1,164 @@
+"""The ledger of what plugins keep for one network and its endpoints (NET-39). Small aggregate in one module.
+
+A plugin cannot be asked what it keeps, so the log remembers it. The ledger is not part of the network's stream: it
+outlives a network that is removed while its plugin is down. For a network that spans nodes, the pools and addresses are
+in the cluster's log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.network.grants import Grant
+
+
+class GrantCommand(Command, frozen=True, kw_only=True):
+    network_id: str
+    grant: Grant
+
+    @property
+    def key(self) -> str:
+        return self.network_id
+
+
+class RecordGrant(GrantCommand, frozen=True, kw_only=True):
+    """pool_id: the plugin's name for a pool. It may change when the pool is requested again."""
+
+    pool_id: str = ""
+
+
+class ReportGrantReleased(GrantCommand, frozen=True, kw_only=True):
+    """error: why the plugin has not confirmed it."""
+
+    error: str = ""
+
+
+class BeginRequest(GrantCommand, frozen=True, kw_only=True):
+    """Before a call that asks for a pool or an address. The grant lacks what the plugin is to choose."""
+
+
+class ReportRequestEnded(GrantCommand, frozen=True, kw_only=True):
+    """In one transaction with `RecordGrant`, or with an error."""
+
+    error: str = ""
+
+
+class ReportAnswerLost(GrantCommand, frozen=True, kw_only=True):
+    """The plugin may keep something that the engine cannot name."""
+
+
+class WithdrawGrant(GrantCommand, frozen=True, kw_only=True):
+    """This address will not be handed out any more, so it can be released."""
+
+
+class GrantRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.requested"
+    grant: Grant
+
+
+class RequestEnded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.request_ended"
+    error: str = ""
+
+
+class AnswerLost(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.answer_lost"
+    grant: Grant
+
+
+class GrantWithdrawn(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.withdrawn"
+    grant: Grant
+
+
+class GrantRecorded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.recorded"
+    grant: Grant
+    pool_id: str = ""
+
+
+class GrantReleased(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "grants.released"
+    grant: Grant
+    error: str = ""
+
+
+GrantCommands = BeginRequest | ReportRequestEnded | ReportAnswerLost | RecordGrant | WithdrawGrant | ReportGrantReleased
+GrantEvent = GrantRequested | RequestEnded | AnswerLost | GrantRecorded | GrantWithdrawn | GrantReleased
+
+
+class GrantsState(msgspec.Struct, frozen=True, kw_only=True):
+    """held: oldest first; a grant may depend on earlier ones. withdrawn: some of those. pool_ids: by subnet. asked: the
+    request without an outcome; there is one at a time. error: of the last request."""
+
+    network_id: str
+    held: tuple[Grant, ...] = ()
+    withdrawn: tuple[Grant, ...] = ()
+    pool_ids: Mapping[str, str] = {}
+    asked: Grant | None = None
+    error: str = ""
+
+
+def decide(state: GrantsState, command: GrantCommands) -> tuple[Event, ...]:
+    grant = command.grant
+    match command:
+        case BeginRequest():
+            return () if state.asked == grant else (GrantRequested(grant=grant),)
+        case ReportRequestEnded():
+            return (RequestEnded(error=command.error),) if state.asked == grant else ()
+        case ReportAnswerLost():
+            return (AnswerLost(grant=grant),) if state.asked == grant else ()
+        case RecordGrant():
+            known = grant in state.held and command.pool_id in ("", state.pool_ids.get(grant.subnet))
+            return () if known else (GrantRecorded(grant=grant, pool_id=command.pool_id),)
+        case WithdrawGrant():
+            return (GrantWithdrawn(grant=grant),) if grant in state.held and grant not in state.withdrawn else ()
+        case ReportGrantReleased():
+            return (GrantReleased(grant=grant, error=command.error),) if grant in state.held else ()
+        case _:
+            assert_never(command)
+
+
+def evolve(state: GrantsState, event: GrantEvent) -> GrantsState:
+    match event:
+        case GrantRequested():
+            state = replace(state, asked=event.grant)
+        case RequestEnded():
+            state = replace(state, asked=None, error=event.error)
+        case AnswerLost():
+            state = replace(state, asked=None, error="no valid answer")
+        case GrantRecorded(grant=grant):
+            if event.pool_id:
+                state = replace(state, pool_ids={**state.pool_ids, grant.subnet: event.pool_id})
+            state = state if grant in state.held else replace(state, held=(*state.held, grant))
+        case GrantWithdrawn():
+            state = replace(state, withdrawn=(*state.withdrawn, event.grant))
+        case GrantReleased(grant=grant):
+            state = replace(state, held=_without(state.held, grant), withdrawn=_without(state.withdrawn, grant))
+        case _:
+            assert_never(event)
+    return GrantsState(network_id=state.network_id) if _is_empty(state) else state
+
+
+def _without(grants: tuple[Grant, ...], grant: Grant) -> tuple[Grant, ...]:
+    return tuple(each for each in grants if each != grant)
+
+
+def _is_empty(state: GrantsState) -> bool:
+    return not state.held and state.asked is None
+
+
+DECIDER: Decider[GrantsState] = Decider(
+    name="grants",
+    initial=lambda key: GrantsState(network_id=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=_is_empty,
+    commands=GrantCommands.__args__,
+    events=GrantEvent.__args__,
+)

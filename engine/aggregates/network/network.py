@@ -1,0 +1,498 @@
+"""A network: its subnets, its endpoints and their addresses. An address is free again when its endpoint is released.
+
+Addresses are chosen by pure functions (network/subnet.py). Small aggregate in one module: commands, events, state,
+lifecycle, decide.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
+from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
+from engine.aggregates.values.network import secrets as network_secrets
+from engine.aggregates.values.network.bridge_options import default_gateway
+from engine.aggregates.values.network.drivers import (
+    BRIDGE,
+    DEFAULT_IPAM,
+    DOCKERS,
+    GATEWAY_NETWORK,
+    NULL_IPAM,
+    OVERLAY,
+    NetworkDriver,
+)
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.aggregates.values.network.subnet import Pool, by_family, first_free, mac_address, next_in_pools
+from engine.errors import Reason, Rejected
+
+
+class NetworkCommand(Command, frozen=True, kw_only=True):
+    network_id: NetworkID
+
+    @property
+    def key(self) -> str:
+        return self.network_id
+
+
+class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The settings of a network. driver: bridge, macvlan, ipvlan, host, null or another. driver_facts: the record of
+    another one. ipam_driver, options: Docker's names. config_only: the network only holds settings for other networks;
+    its pools stay as requested, and no subnet is chosen. config_from: the name of the network that these settings were
+    copied from, or "". of_swarm: this node's copy of a network of its cluster. ingress: that of the routing mesh.
+    secrets: the complete `ipam_options` and `options`, if these have placeholders (network_secrets.py)."""
+
+    name: str
+    driver: str
+    pools: tuple[Pool, ...] = ()
+    internal: bool = False
+    attachable: bool = False
+    enable_ipv4: bool = True
+    enable_ipv6: bool = False
+    ipam_driver: str = DEFAULT_IPAM
+    ipam_options: Mapping[str, str] | None = None
+    options: Mapping[str, str] = {}
+    labels: Mapping[str, str] = {}
+    config_only: bool = False
+    config_from: str = ""
+    driver_facts: NetworkDriver | None = None
+    of_swarm: bool = False
+    ingress: bool = False
+    secrets: EncryptedValue | None = None
+
+    def split_secrets(self) -> tuple[NetworkSettings, bytes]:
+        """Return the settings with masked options, and the value to encrypt as `secrets`; b"" if nothing is secret."""
+        ipam_options = self.ipam_options and network_secrets.masked(self.ipam_options)
+        public = replace(self, ipam_options=ipam_options, options=network_secrets.masked(self.options))
+        return public, b"" if public == self else msgspec.json.encode((self.ipam_options or {}, self.options))
+
+    def opened(self, decrypt: Decrypt) -> NetworkSettings:
+        """Return the settings with their complete options. They must not enter the log."""
+        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+            return self
+        ipam_options, options = msgspec.json.decode(plain, type=tuple[dict[str, str], dict[str, str]])
+        return replace(
+            self,
+            ipam_options=self.ipam_options and network_secrets.unmasked(self.ipam_options, ipam_options),
+            options=network_secrets.unmasked(self.options, options),
+            secrets=None,
+        )
+
+    @property
+    def scope(self) -> str:
+        return "swarm" if self.of_swarm else self.driver_record.scope
+
+    @property
+    def driver_record(self) -> NetworkDriver:
+        return self.driver_facts or DOCKERS.get(self.driver) or NetworkDriver(name=self.driver)
+
+    @property
+    def node_ipam(self) -> str:
+        """The IPAM driver that a node uses. On a network that spans nodes, it only checks what the leader has given."""
+        return DEFAULT_IPAM if self.driver_record.spans_nodes else self.ipam_driver
+
+    @property
+    def ipam_plugin(self) -> str:
+        """The plugin that a node asks for addresses, or ""."""
+        return "" if self.config_only or self.node_ipam in (DEFAULT_IPAM, NULL_IPAM) else self.ipam_driver
+
+    @property
+    def has_plugins(self) -> bool:
+        return self.driver_record.is_plugin or bool(self.ipam_plugin)
+
+
+class CreateNetwork(NetworkCommand, frozen=True, kw_only=True):
+    at: int
+    settings: NetworkSettings
+    predefined: bool = False
+
+
+class RedefineNetwork(NetworkCommand, frozen=True, kw_only=True):
+    """New settings for a predefined network, after a change of the engine's configuration. Does nothing while
+    containers are connected."""
+
+    settings: NetworkSettings
+
+
+class RetireNetwork(NetworkCommand, frozen=True, kw_only=True):
+    """Remove a predefined network that the configuration no longer has. Does nothing while containers are connected."""
+
+    at: int
+
+
+class AssignPools(NetworkCommand, frozen=True, kw_only=True):
+    """The pools of an IPAM plugin replace the requested ones."""
+
+    pools: tuple[Pool, ...]
+
+
+class ReportNetworkReady(NetworkCommand, frozen=True, kw_only=True):
+    pass
+
+
+class ReportNetworkFailed(NetworkCommand, frozen=True, kw_only=True):
+    """The kernel refused, and the network is removed again. fault: the kind of error, one of engine/errors.py."""
+
+    error: str
+    fault: str = ""
+
+
+class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
+    """Allocate an endpoint for a container. address, ipv6_address: requested by the user, or "". seed: random bytes for
+    the MAC address, used if there is no IPv4 address. ipv6: whether the container has IPv6. preferred: addresses that
+    it gets if they are free and the user has requested none."""
+
+    endpoint_id: EndpointID
+    container_id: ContainerID
+    address: str = ""
+    ipv6_address: str = ""
+    mac_address: str = ""
+    dns_names: tuple[str, ...] = ()
+    seed: bytes = b""
+    ipv6: bool = True
+    preferred: tuple[str, ...] = ()
+
+
+class AssignEndpoint(NetworkCommand, frozen=True, kw_only=True):
+    """Complete an allocated endpoint with what its plugins have answered."""
+
+    endpoint: Endpoint
+
+
+class ReleaseEndpoint(NetworkCommand, frozen=True, kw_only=True):
+    """Does nothing if the container has no endpoint on this network."""
+
+    container_id: ContainerID
+
+
+class RemoveNetwork(NetworkCommand, frozen=True, kw_only=True):
+    at: int
+
+
+class ReportNetworkRemoved(NetworkCommand, frozen=True, kw_only=True):
+    pass
+
+
+class NetworkCreateRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.create_requested"
+    at: int
+    settings: NetworkSettings
+    predefined: bool = False
+
+
+class PoolsAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.pools_assigned"
+    pools: tuple[Pool, ...]
+
+
+class NetworkCreated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.created"
+
+
+class NetworkCreateFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.create_failed"
+    error: str
+    fault: str = ""
+
+
+class NetworkRedefined(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.redefined"
+    settings: NetworkSettings
+
+
+class EndpointAllocated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.endpoint_allocated"
+    endpoint: Endpoint
+    reused: tuple[str, ...] = ()
+    """Its addresses that the container had before. They do not move the cursors, or the next new container would get
+    the address of a stopped one."""
+
+
+class EndpointAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.endpoint_assigned"
+    endpoint: Endpoint
+
+
+class EndpointReleased(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.endpoint_released"
+    endpoint_id: EndpointID
+    container_id: ContainerID
+
+
+class NetworkRemoveRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.remove_requested"
+    at: int
+
+
+class NetworkRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "network.removed"
+
+
+NetworkEvent = (
+    NetworkCreateRequested
+    | PoolsAssigned
+    | NetworkCreated
+    | NetworkCreateFailed
+    | NetworkRedefined
+    | EndpointAllocated
+    | EndpointAssigned
+    | EndpointReleased
+    | NetworkRemoveRequested
+    | NetworkRemoved
+)
+
+
+class NetworkStatus(enum.Enum):
+    ABSENT = "absent"
+    CREATING = "creating"
+    READY = "ready"
+    FAILED = "failed"
+    REMOVING = "removing"
+    REMOVED = "removed"
+
+
+_N = NetworkStatus
+TRANSITIONS: dict[tuple[NetworkStatus, type[Event]], tuple[NetworkStatus, str]] = {
+    (_N.ABSENT, NetworkCreateRequested): (_N.CREATING, "user"),
+    (_N.CREATING, PoolsAssigned): (_N.CREATING, "networks reactor"),
+    (_N.CREATING, NetworkCreated): (_N.READY, "networks reactor"),
+    (_N.CREATING, NetworkCreateFailed): (_N.FAILED, "networks reactor"),
+    (_N.CREATING, NetworkRedefined): (_N.CREATING, "start"),
+    (_N.READY, NetworkRedefined): (_N.CREATING, "start"),
+    (_N.READY, EndpointAllocated): (_N.READY, "lifecycle reactor"),
+    (_N.READY, EndpointAssigned): (_N.READY, "lifecycle reactor"),
+    (_N.READY, EndpointReleased): (_N.READY, "lifecycle reactor"),
+    (_N.READY, NetworkRemoveRequested): (_N.REMOVING, "user"),
+    (_N.REMOVING, NetworkRemoved): (_N.REMOVED, "networks reactor"),
+}
+
+
+class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
+    """before: the previous settings, which the kernel may still have while the network is created again. cursors: the
+    last allocated address of each subnet, so that a released address is not reused at once. assigned: an IPAM plugin
+    has given the pools."""
+
+    network_id: NetworkID
+    status: NetworkStatus = NetworkStatus.ABSENT
+    created_at: int = 0
+    settings: NetworkSettings = NetworkSettings(name="", driver="")
+    before: NetworkSettings | None = None
+    predefined: bool = False
+    assigned: bool = False
+    endpoints: Mapping[ContainerID, Endpoint] = {}
+    cursors: Mapping[str, str] = {}
+    error: str = ""
+    fault: str = ""
+
+    @property
+    def settled(self) -> bool:
+        """Whether the creation has an outcome."""
+        return self.status not in (NetworkStatus.ABSENT, NetworkStatus.CREATING)
+
+    @property
+    def user_defined(self) -> bool:
+        """Whether a user created the network. Container names are resolved only on such networks."""
+        return not self.predefined and self.settings.name != GATEWAY_NETWORK
+
+
+def initial(key: str) -> NetworkState:
+    return NetworkState(network_id=NetworkID(key))
+
+
+def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
+    if isinstance(event, NetworkCreateRequested) and _returns(state, event.settings):
+        state = initial(state.network_id)
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    status = row[0]
+    match event:
+        case NetworkCreateRequested():
+            return replace(
+                state, status=status, created_at=event.at, settings=event.settings, predefined=event.predefined
+            )
+        case PoolsAssigned():
+            return replace(state, settings=replace(state.settings, pools=event.pools), assigned=True)
+        case NetworkCreated():
+            return replace(state, status=status, before=None)
+        case NetworkRemoveRequested() | NetworkRemoved():
+            return replace(state, status=status)
+        case NetworkRedefined():
+            return replace(state, status=status, settings=event.settings, before=state.before or state.settings)
+        case NetworkCreateFailed():
+            return replace(state, status=status, error=event.error, fault=event.fault)
+        case EndpointAllocated() | EndpointAssigned():
+            endpoint = event.endpoint
+            cursors = dict(state.cursors)
+            reused = event.reused if isinstance(event, EndpointAllocated) else ()
+            for pool, address in zip(state.settings.pools, _addresses(state, endpoint), strict=True):
+                if address and address not in reused:
+                    cursors[pool.subnet] = address
+            endpoints = {**state.endpoints, ContainerID(endpoint.container_id): endpoint}
+            return replace(state, endpoints=endpoints, cursors=cursors)
+        case EndpointReleased():
+            left = {owner: held for owner, held in state.endpoints.items() if owner != event.container_id}
+            return replace(state, endpoints=left)
+        case _:
+            assert_never(event)
+
+
+def _returns(state: NetworkState, settings: NetworkSettings) -> bool:
+    """Whether the stream begins anew: a node makes its copy of a cluster's network whenever it needs it."""
+    return settings.of_swarm and state.status in (NetworkStatus.REMOVED, NetworkStatus.FAILED)
+
+
+def _addresses(state: NetworkState, endpoint: Endpoint) -> list[str]:
+    """The endpoint's address in each pool, in the pools' order."""
+    return [endpoint.ipv6_address if ":" in pool.subnet else endpoint.ipv4_address for pool in state.settings.pools]
+
+
+NetworkCommands = (
+    CreateNetwork
+    | RedefineNetwork
+    | RetireNetwork
+    | AssignPools
+    | ReportNetworkReady
+    | ReportNetworkFailed
+    | AllocateEndpoint
+    | AssignEndpoint
+    | ReleaseEndpoint
+    | RemoveNetwork
+    | ReportNetworkRemoved
+)
+
+
+def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
+    match command:
+        case CreateNetwork():
+            if state.status is not NetworkStatus.ABSENT and not _returns(state, command.settings):
+                return ()
+            request = NetworkCreateRequested(at=command.at, settings=command.settings, predefined=command.predefined)
+            return (request,)
+        case RedefineNetwork():
+            changes = _is_idle_default(state) and command.settings != state.settings
+            return (NetworkRedefined(settings=command.settings),) if changes else ()
+        case RetireNetwork():
+            idle = _is_idle_default(state) and state.status is NetworkStatus.READY
+            return (NetworkRemoveRequested(at=command.at),) if idle else ()
+        case AssignPools():
+            return (PoolsAssigned(pools=command.pools),) if state.status is NetworkStatus.CREATING else ()
+        case ReportNetworkReady():
+            return (NetworkCreated(),) if state.status is NetworkStatus.CREATING else ()
+        case ReportNetworkFailed():
+            failed = NetworkCreateFailed(error=command.error, fault=command.fault)
+            return (failed,) if state.status is NetworkStatus.CREATING else ()
+        case AllocateEndpoint():
+            return _allocate(state, command)
+        case AssignEndpoint():
+            return _assign(state, command.endpoint)
+        case ReleaseEndpoint():
+            held = state.endpoints.get(command.container_id)
+            if held is None:
+                return ()
+            return (EndpointReleased(endpoint_id=EndpointID(held.endpoint_id), container_id=command.container_id),)
+        case RemoveNetwork():
+            return _remove(state, command)
+        case ReportNetworkRemoved():
+            return (NetworkRemoved(),) if state.status is NetworkStatus.REMOVING else ()
+        case _:
+            assert_never(command)
+
+
+def _is_idle_default(state: NetworkState) -> bool:
+    living = state.status in (NetworkStatus.CREATING, NetworkStatus.READY)
+    return living and state.predefined and not state.endpoints
+
+
+def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ...]:
+    if state.status is not NetworkStatus.READY:
+        raise Rejected(Reason.NOT_FOUND, f"network {state.settings.name or state.network_id} not found")
+    if state.settings.config_only:
+        raise Rejected(Reason.FORBIDDEN, "cannot create endpoint on configuration-only network")
+    if command.container_id in state.endpoints:
+        return ()
+    if state.settings.driver_record.spans_nodes and not command.address:
+        words = "the container has no address of the swarm: disconnect it, and connect it again"
+        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.settings.name}: {words}")
+    if (command.address or command.ipv6_address) and state.predefined:
+        raise Rejected(Reason.INVALID, "user-specified IP address is supported on user-defined networks only")
+    taken = frozenset(
+        address for held in state.endpoints.values() for address in (held.ipv4_address, held.ipv6_address) if address
+    )
+    endpoint = Endpoint(
+        endpoint_id=command.endpoint_id,
+        network_id=state.network_id,
+        container_id=command.container_id,
+        dns_names=command.dns_names,
+    )
+    reused = []
+    for six, pools in by_family(state.settings.pools) if state.settings.node_ipam == DEFAULT_IPAM else ():
+        if six and not command.ipv6:
+            continue
+        wanted = command.ipv6_address if six else command.address
+        previous = None if wanted else first_free(pools, taken, command.preferred)
+        pool, address = previous or next_in_pools(pools, taken, wanted, state.cursors)
+        if previous:
+            reused.append(address)
+        endpoint = addressed(endpoint, state.settings, pool, address, int(pool.subnet.partition("/")[2]))
+    if state.settings.driver_record.own_mac:
+        only_six_is_fixed = command.ipv6_address and not command.address
+        lasting = endpoint.ipv6_address if only_six_is_fixed else endpoint.ipv4_address
+        endpoint = replace(endpoint, mac_address=command.mac_address or mac_address(lasting, command.seed))
+    return (EndpointAllocated(endpoint=endpoint, reused=tuple(reused)),)
+
+
+def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address: str, prefix_length: int) -> Endpoint:
+    """Return the endpoint with an address of a pool, and with the gateway that belongs to it."""
+    gateway = default_gateway(pool) if settings.driver == BRIDGE.name else pool.gateway
+    if settings.driver == OVERLAY.name:
+        gateway = ""
+        others = (each.subnet for each in settings.pools if each != pool and (":" in each.subnet) == (":" in address))
+        endpoint = replace(endpoint, other_subnets=(*endpoint.other_subnets, *others))
+    if ":" in pool.subnet:
+        return replace(endpoint, ipv6_address=address, ipv6_prefix_length=prefix_length, ipv6_gateway=gateway)
+    gateway = "" if settings.internal else gateway
+    return replace(endpoint, ipv4_address=address, ipv4_prefix_length=prefix_length, ipv4_gateway=gateway)
+
+
+def _assign(state: NetworkState, endpoint: Endpoint) -> tuple[Event, ...]:
+    others = [held for held in state.endpoints.values() if held.endpoint_id != endpoint.endpoint_id]
+    if len(others) == len(state.endpoints):
+        raise Rejected(Reason.NOT_FOUND, f"endpoint {endpoint.endpoint_id} not found")
+    for address in filter(None, (endpoint.ipv4_address, endpoint.ipv6_address)):
+        if any(address in (held.ipv4_address, held.ipv6_address) for held in others):
+            raise Rejected(Reason.FORBIDDEN, f"Address already in use: the plugin has given {address} twice")
+    return (EndpointAssigned(endpoint=endpoint),)
+
+
+def _remove(state: NetworkState, command: RemoveNetwork) -> tuple[Event, ...]:
+    if state.status is not NetworkStatus.READY:
+        raise Rejected(Reason.NOT_FOUND, f"network {state.settings.name or state.network_id} not found")
+    if state.predefined:
+        raise Rejected(Reason.FORBIDDEN, f"{state.settings.name} is a pre-defined network and cannot be removed")
+    if state.endpoints:
+        users = ", ".join(
+            f'name:"{(held.dns_names or (owner[:12],))[0]}" id:"{held.endpoint_id[:12]}"'
+            for owner, held in sorted(state.endpoints.items())
+        )
+        raise Rejected(
+            Reason.FORBIDDEN,
+            f"error while removing network: network {state.settings.name} has active endpoints ({users})",
+        )
+    return (NetworkRemoveRequested(at=command.at),)
+
+
+DECIDER: Decider[NetworkState] = Decider(
+    name="network",
+    initial=initial,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status in (NetworkStatus.REMOVED, NetworkStatus.FAILED),
+    commands=NetworkCommands.__args__,
+    events=NetworkEvent.__args__,
+    endings=(NetworkRemoved, NetworkCreateFailed),
+)

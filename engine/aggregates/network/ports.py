@@ -1,0 +1,179 @@
+"""The host's published ports: one stream, so that no two containers hold the same port.
+
+A container holds its ports from the start's intent to its exit. This aggregate does not know whether another process
+of the host listens on a port: the network driver finds out when it binds.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network.endpoints import PortRequest, PublishedPort
+from engine.errors import Reason, Rejected
+
+STREAM_KEY = "host"
+
+
+class PortCommand(Command, frozen=True, kw_only=True):
+    container_id: ContainerID
+
+    @property
+    def key(self) -> str:
+        return STREAM_KEY
+
+
+class ReservePorts(PortCommand, frozen=True, kw_only=True):
+    """Reserve all requested ports, or none. ephemeral_first, ephemeral_last: the kernel's range. avoid: ports that are
+    known to be in use by other processes."""
+
+    requests: tuple[PortRequest, ...]
+    ephemeral_first: int = 32768
+    ephemeral_last: int = 60999
+    avoid: frozenset[int] = frozenset()
+
+
+class ReleasePorts(PortCommand, frozen=True, kw_only=True):
+    """Release all ports of the container; does nothing if it has none."""
+
+
+class PortsReserved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "ports.reserved"
+    container_id: ContainerID
+    ports: tuple[PublishedPort, ...]
+
+
+class PortsReleased(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "ports.released"
+    container_id: ContainerID
+
+
+class PortState(msgspec.Struct, frozen=True, kw_only=True):
+    """`cursor`: the last ephemeral port that was allocated. The next search starts after it, so that a released port is
+    not reused at once."""
+
+    held: Mapping[ContainerID, tuple[PublishedPort, ...]] = {}
+    cursor: int = 0
+
+
+def evolve(state: PortState, event: PortsReserved | PortsReleased) -> PortState:
+    match event:
+        case PortsReserved():
+            cursor = max((port.host_port for port in event.ports if port.host_port >= 32768), default=state.cursor)
+            held = {**state.held, event.container_id: event.ports}
+            return PortState(held=held, cursor=cursor)
+        case PortsReleased():
+            held = {owner: ports for owner, ports in state.held.items() if owner != event.container_id}
+            return PortState(held=held, cursor=state.cursor)
+        case _:
+            assert_never(event)
+
+
+def decide(state: PortState, command: ReservePorts | ReleasePorts) -> tuple[Event, ...]:
+    match command:
+        case ReservePorts():
+            if not command.requests or command.container_id in state.held:
+                return ()
+            return (PortsReserved(container_id=command.container_id, ports=_reserve(state, command)),)
+        case ReleasePorts():
+            held = command.container_id in state.held
+            return (PortsReleased(container_id=command.container_id),) if held else ()
+        case _:
+            assert_never(command)
+
+
+def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ...]:
+    taken: dict[tuple[str, int], frozenset[str]] = {}
+    for ports in state.held.values():
+        for port in (port for port in ports if port.host_port):
+            slot = (port.protocol, port.host_port)
+            taken[slot] = taken.get(slot, frozenset()) | {port.host_ip}
+    groups = _groups(command.requests)
+    numbers = [0] * len(groups)
+    cursor = state.cursor
+    for index, group in sorted(enumerate(groups), key=lambda each: _choice(each[1][0])):
+        first = group[0]
+        if first.routed:
+            continue
+        for number in _candidates(first, command, cursor):
+            holders = taken.get((first.protocol, number), frozenset())
+            if all(_free(holders, request.host_ip) for request in group):
+                break
+        else:
+            raise Rejected(Reason.SYSTEM, _refused(first))
+        taken[(first.protocol, number)] = holders | {request.host_ip for request in group}
+        cursor = number if first.first_port == 0 else cursor
+        numbers[index] = number
+    return tuple(_published(each, number) for group, number in zip(groups, numbers, strict=True) for each in group)
+
+
+def _choice(request: PortRequest) -> tuple[bool, int]:
+    """Sort key: requests with the least choice come first, so that the others cannot take their ports."""
+    return not request.first_port, request.last_port - request.first_port
+
+
+def _published(request: PortRequest, number: int) -> PublishedPort:
+    return PublishedPort(
+        host_ip=request.host_ip, host_port=number, container_port=request.container_port, protocol=request.protocol
+    )
+
+
+def _groups(requests: tuple[PortRequest, ...]) -> list[tuple[PortRequest, ...]]:
+    """Requests that must get the same number: 0.0.0.0 and :: of one dual-stack publication, as in moby."""
+    groups: list[tuple[PortRequest, ...]] = []
+    for request in requests:
+        if groups and groups[-1] == (replace(request, host_ip="0.0.0.0"),) and request.host_ip == "::":  # noqa: S104 - compared
+            groups[-1] = (*groups[-1], request)
+        else:
+            groups.append((request,))
+    return groups
+
+
+def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Iterator[int]:
+    if request.first_port:
+        wanted = range(request.first_port, request.last_port + 1)
+        return chain((n for n in wanted if n not in command.avoid), (n for n in wanted if n in command.avoid))
+    first, last = command.ephemeral_first, command.ephemeral_last
+    begin = cursor + 1 if first <= cursor < last else first
+    return (number for number in chain(range(begin, last + 1), range(first, begin)) if number not in command.avoid)
+
+
+def _free(holders: frozenset[str], host_ip: str) -> bool:
+    """A wildcard address collides with every address of its family."""
+    family = ipaddress.ip_address(host_ip).version
+    for holder in holders:
+        if ipaddress.ip_address(holder).version != family:
+            continue
+        if holder == host_ip or _is_any(holder) or _is_any(host_ip):
+            return False
+    return True
+
+
+def _is_any(address: str) -> bool:
+    return address in ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
+
+
+def _refused(request: PortRequest) -> str:
+    if request.first_port == 0:
+        return "all ports are allocated"
+    host = f"[{request.host_ip}]" if ":" in request.host_ip else request.host_ip
+    taken = f"Bind for {host}:{request.first_port} failed: port is already allocated"
+    return f"failed to set up container networking: {taken}"
+
+
+DECIDER: Decider[PortState] = Decider(
+    name="ports",
+    initial=lambda key: PortState(),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: False,
+    commands=(ReservePorts, ReleasePorts),
+    events=(PortsReserved, PortsReleased),
+)

@@ -1,0 +1,30 @@
+"""The deciders of a cluster's log. An engine without a cluster does not load this module."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, GRANTS, NAME, NODE, SECRET
+from engine.aggregates.decider import Decider
+from engine.aggregates.swarm import network, service, task, volume
+
+CLUSTER_VOLUME = volume.DECIDER
+SERVICE = service.DECIDER
+SWARM_NETWORK = network.DECIDER
+TASK = task.DECIDER
+
+CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
+    CLUSTER,
+    CLUSTER_VOLUME,
+    CONFIG,
+    GRANTS,
+    NAME,
+    NODE,
+    SECRET,
+    SERVICE,
+    SWARM_NETWORK,
+    TASK,
+)
+
+EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *CLUSTER_DECIDERS)))
+"""The deciders of both logs, each once."""

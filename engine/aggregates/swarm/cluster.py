@@ -1,0 +1,377 @@
+"""A cluster: its spec, its root certificate, its join tokens, and its list of managers. Stored in the cluster's log.
+
+A cluster has no final event: when the last manager leaves, the log is deleted. Small aggregate in one module: commands,
+events, state, decide.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import (
+    DEFAULT_DATA_PATH_PORT,
+    DEFAULT_POOLS,
+    DEFAULT_SUBNET_SIZE,
+    ClusterID,
+    ClusterSpec,
+    NodeID,
+    RootCertificate,
+    check_version,
+    refused,
+)
+
+LAST_MANAGER = "attempting to demote the last manager of the swarm"
+
+
+class ClusterCommand(Command, frozen=True, kw_only=True):
+    cluster_id: ClusterID
+
+    @property
+    def key(self) -> str:
+        return self.cluster_id
+
+
+class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
+    """worker_token, manager_token: complete join tokens, encrypted. unlock_key: encrypted, too."""
+
+    BEGINS: ClassVar[bool] = True
+    at: int
+    spec: ClusterSpec
+    root: RootCertificate
+    worker_token: EncryptedValue
+    manager_token: EncryptedValue
+    unlock_key: EncryptedValue | None
+    pools: tuple[str, ...]
+    subnet_size: int
+    data_path_port: int
+    manager: NodeID
+    tunnel_version: int = 4
+
+
+class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
+    """version: the version that the client has read. A given token replaces the old one. unlock_key: used if autolock
+    needs a key and there is none, or if the key is rotated; without autolock there is no key. next_root: starts a
+    rotation of the root certificate."""
+
+    at: int
+    version: int
+    spec: ClusterSpec
+    worker_token: EncryptedValue | None
+    manager_token: EncryptedValue | None
+    unlock_key: EncryptedValue
+    rotates_unlock_key: bool
+    next_root: RootCertificate | None = None
+
+
+class EndRootRotation(ClusterCommand, frozen=True, kw_only=True):
+    """All nodes have certificates signed by the next root. certificate: the next root's, PEM. The new tokens contain
+    its digest."""
+
+    at: int
+    certificate: str
+    worker_token: EncryptedValue
+    manager_token: EncryptedValue
+
+
+class ReportLeader(ClusterCommand, frozen=True, kw_only=True):
+    """A manager became the leader in a term of the consensus."""
+
+    term: int
+    node_id: NodeID
+
+
+class ReportForked(ClusterCommand, frozen=True, kw_only=True):
+    """One manager continues alone (`swarm init --force-new-cluster`). history: the name of the history that begins
+    here. position, seal, uncertain_from: see `ForkPoint`. lost: nodes that are no longer managers."""
+
+    at: int
+    history: str
+    position: int
+    seal: str = ""
+    uncertain_from: int = 0
+    lost: tuple[NodeID, ...]
+
+
+class AddManager(ClusterCommand, frozen=True, kw_only=True):
+    node_id: NodeID
+
+
+class DropManager(ClusterCommand, frozen=True, kw_only=True):
+    """The last manager cannot be removed."""
+
+    node_id: NodeID
+
+
+class ClusterCreated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster.created"
+    at: int
+    spec: ClusterSpec
+    root: RootCertificate
+    worker_token: EncryptedValue
+    manager_token: EncryptedValue
+    unlock_key: EncryptedValue | None = None
+    pools: tuple[str, ...] = DEFAULT_POOLS
+    subnet_size: int = DEFAULT_SUBNET_SIZE
+    data_path_port: int = DEFAULT_DATA_PATH_PORT
+    tunnel_version: int = 4
+
+
+class ClusterUpdated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster.updated"
+    at: int
+    spec: ClusterSpec
+
+
+class ClusterTokensRotated(Event, frozen=True, kw_only=True):
+    """None: the token is unchanged."""
+
+    NAME: ClassVar[str] = "cluster.tokens_rotated"
+    worker_token: EncryptedValue | None = None
+    manager_token: EncryptedValue | None = None
+
+
+class ClusterUnlockKeyChanged(Event, frozen=True, kw_only=True):
+    """None: managers are no longer locked."""
+
+    NAME: ClassVar[str] = "cluster.unlock_key_changed"
+    unlock_key: EncryptedValue | None = None
+
+
+class ClusterRootRotationBegan(Event, frozen=True, kw_only=True):
+    """From now on the new root signs certificates, and nodes trust both roots. A rotation that was in progress is
+    abandoned."""
+
+    NAME: ClassVar[str] = "cluster.root_rotation_began"
+    at: int
+    root: RootCertificate
+
+
+class ClusterRootRotated(Event, frozen=True, kw_only=True):
+    """The old root is no longer trusted."""
+
+    NAME: ClassVar[str] = "cluster.root_rotated"
+    at: int
+    worker_token: EncryptedValue
+    manager_token: EncryptedValue
+
+
+class ClusterLed(Event, frozen=True, kw_only=True):
+    """This node is the leader until the next such event."""
+
+    NAME: ClassVar[str] = "cluster.led"
+    term: int
+    node_id: NodeID
+
+
+class ClusterForked(Event, frozen=True, kw_only=True):
+    """Managers of the old history are refused from now on."""
+
+    NAME: ClassVar[str] = "cluster.forked"
+    at: int
+    history: str
+    position: int
+    seal: str = ""
+    uncertain_from: int = 0
+    lost: tuple[NodeID, ...] = ()
+
+
+class ClusterManagerAdded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster.manager_added"
+    node_id: NodeID
+
+
+class ClusterManagerDropped(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster.manager_dropped"
+    node_id: NodeID
+
+
+ClusterEvent = (
+    ClusterCreated
+    | ClusterUpdated
+    | ClusterTokensRotated
+    | ClusterUnlockKeyChanged
+    | ClusterRootRotationBegan
+    | ClusterRootRotated
+    | ClusterLed
+    | ClusterForked
+    | ClusterManagerAdded
+    | ClusterManagerDropped
+)
+
+
+class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
+    """root: None before the cluster is created. next_root: set during a rotation. version: counts changes by users.
+    managers: the nodes that should be managers. history: the name from the last fork, "" if there was none. term: the
+    term in which the current leader was elected."""
+
+    id: ClusterID
+    created_at: int = 0
+    updated_at: int = 0
+    version: int = 0
+    spec: ClusterSpec = ClusterSpec()
+    root: RootCertificate | None = None
+    next_root: RootCertificate | None = None
+    worker_token: EncryptedValue | None = None
+    manager_token: EncryptedValue | None = None
+    unlock_key: EncryptedValue | None = None
+    pools: tuple[str, ...] = ()
+    subnet_size: int = 0
+    data_path_port: int = 0
+    tunnel_version: int = 4
+    """Of IP between the nodes: that of the first node's data path address. A VXLAN device has only one."""
+    managers: frozenset[NodeID] = frozenset()
+    history: str = ""
+    term: int = 0
+    leader: NodeID = NodeID("")
+
+    @property
+    def signing_root(self) -> RootCertificate | None:
+        """The root that signs new certificates."""
+        return self.next_root or self.root
+
+    @property
+    def trusted(self) -> tuple[str, ...]:
+        """The root certificates that nodes trust (PEM), the signing one first."""
+        return tuple(dict.fromkeys(each.trust.certificate for each in (self.next_root, self.root) if each is not None))
+
+
+def evolve(state: ClusterState, event: ClusterEvent) -> ClusterState:
+    match event:
+        case ClusterCreated():
+            return ClusterState(
+                id=state.id,
+                created_at=event.at,
+                updated_at=event.at,
+                version=1,
+                spec=event.spec,
+                root=event.root,
+                worker_token=event.worker_token,
+                manager_token=event.manager_token,
+                unlock_key=event.unlock_key,
+                pools=event.pools,
+                subnet_size=event.subnet_size,
+                data_path_port=event.data_path_port,
+                tunnel_version=event.tunnel_version,
+            )
+        case ClusterUpdated():
+            return replace(state, updated_at=event.at, version=state.version + 1, spec=event.spec)
+        case ClusterTokensRotated():
+            return replace(
+                state,
+                worker_token=event.worker_token or state.worker_token,
+                manager_token=event.manager_token or state.manager_token,
+            )
+        case ClusterUnlockKeyChanged():
+            return replace(state, unlock_key=event.unlock_key)
+        case ClusterRootRotationBegan():
+            return replace(state, updated_at=event.at, next_root=event.root)
+        case ClusterRootRotated():
+            return replace(
+                state,
+                updated_at=event.at,
+                root=state.next_root,
+                next_root=None,
+                worker_token=event.worker_token,
+                manager_token=event.manager_token,
+            )
+        case ClusterLed():
+            return replace(state, term=event.term, leader=event.node_id)
+        case ClusterForked():
+            return replace(state, history=event.history, managers=state.managers - frozenset(event.lost))
+        case ClusterManagerAdded():
+            return replace(state, managers=state.managers | {event.node_id})
+        case ClusterManagerDropped():
+            return replace(state, managers=state.managers - {event.node_id})
+        case _:
+            assert_never(event)
+
+
+ClusterCommands = (
+    CreateCluster | UpdateCluster | EndRootRotation | ReportLeader | ReportForked | AddManager | DropManager
+)
+
+
+def decide(state: ClusterState, command: ClusterCommands) -> tuple[Event, ...]:
+    match command:
+        case CreateCluster():
+            return _create(command)
+        case UpdateCluster():
+            return _update(state, command)
+        case EndRootRotation():
+            if state.next_root is None or state.next_root.trust.certificate != command.certificate:
+                return ()
+            worker_token, manager_token = command.worker_token, command.manager_token
+            return (ClusterRootRotated(at=command.at, worker_token=worker_token, manager_token=manager_token),)
+        case ReportLeader(term=term, node_id=node_id):
+            return (ClusterLed(term=term, node_id=node_id),) if term > state.term else ()
+        case ReportForked():
+            if state.history == command.history:
+                return ()
+            forked = ClusterForked(
+                at=command.at,
+                history=command.history,
+                position=command.position,
+                seal=command.seal,
+                uncertain_from=command.uncertain_from,
+                lost=command.lost,
+            )
+            return (forked,)
+        case AddManager(node_id=node_id):
+            return () if node_id in state.managers else (ClusterManagerAdded(node_id=node_id),)
+        case DropManager(node_id=node_id):
+            if node_id not in state.managers:
+                return ()
+            if len(state.managers) == 1:
+                raise refused("FailedPrecondition", LAST_MANAGER)
+            return (ClusterManagerDropped(node_id=node_id),)
+        case _:
+            assert_never(command)
+
+
+def _create(command: CreateCluster) -> tuple[Event, ...]:
+    command.spec.check()
+    created = ClusterCreated(
+        at=command.at,
+        spec=command.spec,
+        root=command.root,
+        worker_token=command.worker_token,
+        manager_token=command.manager_token,
+        unlock_key=command.unlock_key if command.spec.autolock else None,
+        pools=command.pools,
+        subnet_size=command.subnet_size,
+        data_path_port=command.data_path_port,
+        tunnel_version=command.tunnel_version,
+    )
+    return (created, ClusterManagerAdded(node_id=command.manager))
+
+
+def _update(state: ClusterState, command: UpdateCluster) -> tuple[Event, ...]:
+    command.spec.check()
+    check_version(state.version, command.version)
+    events: list[Event] = [ClusterUpdated(at=command.at, spec=command.spec)]
+    if command.worker_token is not None or command.manager_token is not None:
+        events.append(ClusterTokensRotated(worker_token=command.worker_token, manager_token=command.manager_token))
+    if not command.spec.autolock:
+        if state.unlock_key is not None:
+            events.append(ClusterUnlockKeyChanged())
+    elif state.unlock_key is None or command.rotates_unlock_key:
+        events.append(ClusterUnlockKeyChanged(unlock_key=command.unlock_key))
+    if command.next_root is not None:
+        events.append(ClusterRootRotationBegan(at=command.at, root=command.next_root))
+    return tuple(events)
+
+
+DECIDER: Decider[ClusterState] = Decider(
+    name="cluster",
+    initial=lambda key: ClusterState(id=ClusterID(key)),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: False,
+    commands=ClusterCommands.__args__,
+    events=ClusterEvent.__args__,
+)

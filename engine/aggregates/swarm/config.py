@@ -1,0 +1,48 @@
+"""A config of a cluster: a file for tasks that is not secret. Its lifecycle is in task_file.py."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from engine.aggregates.swarm import task_file
+from engine.aggregates.values.swarm.cluster import ConfigID
+
+
+class CreateConfig(task_file.CreateFile, frozen=True, kw_only=True):
+    value: bytes
+
+
+class UpdateConfig(task_file.UpdateFile, frozen=True, kw_only=True):
+    pass
+
+
+class RemoveConfig(task_file.RemoveFile, frozen=True, kw_only=True):
+    pass
+
+
+class ConfigCreated(task_file.FileCreated, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "config.created"
+    value: bytes
+
+
+class ConfigUpdated(task_file.FileUpdated, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "config.updated"
+
+
+class ConfigRemoved(task_file.FileRemoved, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "config.removed"
+
+
+class ConfigState(task_file.FileState, frozen=True, kw_only=True):
+    id: ConfigID
+    value: bytes = b""
+
+
+KIND = task_file.FileKind(
+    "config",
+    ConfigState,
+    (CreateConfig, UpdateConfig, RemoveConfig),
+    (ConfigCreated, ConfigUpdated, ConfigRemoved),
+    bytes_limit=1000 * 1024,
+)
+DECIDER = KIND.decider

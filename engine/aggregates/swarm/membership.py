@@ -1,0 +1,422 @@
+"""This node's membership in a cluster: one stream in the node's own log, for all clusters that it joins.
+
+When the engine restarts, it learns here whether it must open a cluster's log, and which of that log's changes were
+already reported to clients of `/events`. Small aggregate in one module: commands, events, state, lifecycle, decide.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event, Retention
+from engine.aggregates.values.swarm.cluster import ClusterID, ForkPoint, NodeID
+from engine.errors import Reason, Rejected
+
+SELF = "self"
+"""The key of the only stream."""
+
+ALREADY_JOINED = (
+    'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm and join another one.'
+)
+NOT_JOINED = "This node is not part of a swarm"
+
+
+class AddressWishes(msgspec.Struct, frozen=True, kw_only=True):
+    """Addresses as users give them: an address or an interface, with or without a port."""
+
+    listen: str = ""
+    advertise: str = ""
+    data_path: str = ""
+
+
+class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
+    """listen, advertise: `host:port`; other nodes connect to the second. local: this host's address. data_path: the
+    address for container traffic between nodes; "" means the advertised address. requested: what these were
+    derived from; None if an earlier version did not record it. has_data_path: whether the host had `data_path`,
+    which may also be the address of a router in front of it."""
+
+    listen: str
+    advertise: str
+    local: str
+    data_path: str = ""
+    requested: AddressWishes | None = None
+    has_data_path: bool = False
+
+
+class MembershipCommand(Command, frozen=True, kw_only=True):
+    @property
+    def key(self) -> str:
+        return SELF
+
+
+class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
+    """peer: this node's number among Raft's members; 0 for a worker. managers: addresses to connect to. history: see
+    `ClusterState.history`."""
+
+    at: int
+    cluster_id: ClusterID
+    node_id: NodeID
+    peer: int
+    addresses: NodeAddresses
+    managers: tuple[str, ...] = ()
+    history: str = ""
+
+
+class ReportRole(MembershipCommand, frozen=True, kw_only=True):
+    """This node became a manager (peer is its number) or a worker (0). history: the cluster's, for a manager."""
+
+    at: int
+    peer: int
+    history: str = ""
+
+
+class ReportManagers(MembershipCommand, frozen=True, kw_only=True):
+    """The current addresses of the managers."""
+
+    managers: tuple[str, ...]
+
+
+class ReportAddresses(MembershipCommand, frozen=True, kw_only=True):
+    """This host has other addresses now."""
+
+    addresses: NodeAddresses
+
+
+class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
+    """This node continues alone with its copy of the cluster's log. peer: its new number among Raft's members, because
+    workers may know the old one as retired, from a part of the history that is given up."""
+
+    at: int
+    peer: int
+    history: str
+    addresses: NodeAddresses
+
+
+class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
+    """The cluster's log has this node as its only member now."""
+
+    point: ForkPoint
+
+
+class ReportQuorum(MembershipCommand, frozen=True, kw_only=True):
+    """lost_at: since when this manager has known no leader; 0 if it knows one."""
+
+    lost_at: int
+
+
+class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
+    """This manager has found that its copy of the cluster's log went back in time, or has caught up since."""
+
+    recovering: bool
+
+
+class ReportLogRewound(MembershipCommand, frozen=True, kw_only=True):
+    """The only manager's log went back in time to `position`, and nobody has the later events."""
+
+    position: int
+
+
+class ReportDiskRecovered(MembershipCommand, frozen=True, kw_only=True):
+    full_at: int
+
+
+class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
+    at: int
+
+
+class ReportClusterChange(MembershipCommand, frozen=True, kw_only=True):
+    """A change of the cluster to report to clients of `/events`. position: the change's position in the cluster's log;
+    reporting it again has no effect."""
+
+    position: int
+    type: str
+    action: str
+    actor_id: str
+    attributes: Mapping[str, str]
+
+
+class MembershipJoined(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.joined"
+    at: int
+    cluster_id: ClusterID
+    node_id: NodeID
+    addresses: NodeAddresses
+    peer: int = 0
+    managers: tuple[str, ...] = ()
+    history: str = ""
+
+
+class MembershipRoleChanged(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.role_changed"
+    at: int
+    peer: int = 0
+    history: str = ""
+
+
+class MembershipManagersChanged(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.managers_changed"
+    RETENTION: ClassVar[Retention] = Retention.LOW
+    managers: tuple[str, ...] = ()
+
+
+class MembershipMoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.moved"
+    addresses: NodeAddresses
+
+
+class MembershipForked(Event, frozen=True, kw_only=True):
+    """From now on this manager does not talk to managers of the old history. pending: `membership.log_forked` must
+    follow; earlier versions did not record that. peer: its new number; 0 if it kept the old one."""
+
+    NAME: ClassVar[str] = "membership.forked"
+    at: int
+    history: str
+    addresses: NodeAddresses
+    pending: bool = False
+    peer: int = 0
+
+
+class MembershipLogForked(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.log_forked"
+    point: ForkPoint
+
+
+class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
+    """This manager has known no leader since `lost_at`; with `regained`, until now."""
+
+    NAME: ClassVar[str] = "membership.quorum_changed"
+    lost_at: int
+    regained: bool = False
+
+
+class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
+    """While `recovering`, this manager lacks entries that it had acknowledged, and does not vote."""
+
+    NAME: ClassVar[str] = "membership.recovery_changed"
+    recovering: bool
+
+
+class MembershipLogRewound(Event, frozen=True, kw_only=True):
+    """The only manager's copy of the cluster's log went back in time, and goes on after `position`."""
+
+    NAME: ClassVar[str] = "membership.log_rewound"
+    position: int
+
+
+class MembershipDiskRecovered(Event, frozen=True, kw_only=True):
+    """This node's disk had been full since `full_at`, which could not be recorded then."""
+
+    NAME: ClassVar[str] = "membership.disk_recovered"
+    full_at: int
+
+
+class MembershipLeft(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "membership.left"
+    at: int
+
+
+class ClusterChanged(Event, frozen=True, kw_only=True):
+    """A message of `/events` with the scope `swarm`."""
+
+    NAME: ClassVar[str] = "membership.cluster_changed"
+    RETENTION: ClassVar[Retention] = Retention.LOW
+    position: int
+    type: str
+    action: str
+    actor_id: str
+    attributes: Mapping[str, str] = {}
+
+
+MembershipEvent = (
+    MembershipJoined
+    | MembershipRoleChanged
+    | MembershipManagersChanged
+    | MembershipMoved
+    | MembershipForked
+    | MembershipLogForked
+    | MembershipQuorumChanged
+    | MembershipRecoveryChanged
+    | MembershipLogRewound
+    | MembershipDiskRecovered
+    | MembershipLeft
+    | ClusterChanged
+)
+
+
+class MembershipStatus(enum.Enum):
+    NONE = "none"
+    JOINED = "joined"
+
+
+TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, str]] = {
+    (MembershipStatus.NONE, MembershipJoined): (MembershipStatus.JOINED, "user"),
+    (MembershipStatus.JOINED, MembershipRoleChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipManagersChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipMoved): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipForked): (MembershipStatus.JOINED, "user"),
+    (MembershipStatus.JOINED, MembershipLogForked): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipQuorumChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipRecoveryChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipLogRewound): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipDiskRecovered): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, ClusterChanged): (MembershipStatus.JOINED, "cluster reactor"),
+    (MembershipStatus.JOINED, MembershipLeft): (MembershipStatus.NONE, "user"),
+}
+
+
+class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
+    """told: the position in the cluster's log up to which changes were reported to clients."""
+
+    status: MembershipStatus = MembershipStatus.NONE
+    cluster_id: ClusterID = ClusterID("")
+    node_id: NodeID = NodeID("")
+    peer: int = 0
+    addresses: NodeAddresses = NodeAddresses(listen="", advertise="", local="")
+    managers: tuple[str, ...] = ()
+    history: str = ""
+    told: int = 0
+    quorum_lost_at: int = 0
+    recovering: bool = False
+    must_fork: bool = False
+    fork: ForkPoint = ForkPoint()
+
+    @property
+    def joined(self) -> bool:
+        return self.status is MembershipStatus.JOINED
+
+
+def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    match event:
+        case MembershipJoined():
+            return MembershipState(
+                status=row[0],
+                cluster_id=event.cluster_id,
+                node_id=event.node_id,
+                peer=event.peer,
+                addresses=event.addresses,
+                managers=event.managers,
+                history=event.history,
+            )
+        case MembershipForked():
+            state = replace(state, peer=event.peer or state.peer, history=event.history, addresses=event.addresses)
+            return replace(state, told=0, must_fork=event.pending)
+        case MembershipMoved():
+            return replace(state, addresses=event.addresses)
+        case MembershipLogForked():
+            return replace(state, must_fork=False, fork=event.point)
+        case MembershipRoleChanged():
+            state = replace(state, told=0, quorum_lost_at=0, recovering=False)
+            return replace(state, peer=event.peer, history=event.history or state.history)
+        case MembershipManagersChanged():
+            return replace(state, managers=event.managers)
+        case ClusterChanged():
+            return replace(state, told=event.position)
+        case MembershipQuorumChanged():
+            return replace(state, quorum_lost_at=0 if event.regained else event.lost_at)
+        case MembershipRecoveryChanged():
+            return replace(state, recovering=event.recovering)
+        case MembershipLogRewound():
+            return replace(state, told=min(state.told, event.position))
+        case MembershipDiskRecovered():
+            return state
+        case MembershipLeft():
+            return MembershipState()
+        case _:
+            assert_never(event)
+
+
+MembershipCommands = (
+    ReportJoined
+    | ReportRole
+    | ReportManagers
+    | ReportAddresses
+    | ForkCluster
+    | ReportLogForked
+    | ReportQuorum
+    | ReportRecovery
+    | ReportLogRewound
+    | ReportDiskRecovered
+    | LeaveCluster
+    | ReportClusterChange
+)
+
+
+def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, ...]:
+    if isinstance(command, ReportJoined):
+        return _join(state, command)
+    if not state.joined:
+        if isinstance(command, LeaveCluster):
+            raise Rejected(Reason.UNAVAILABLE, NOT_JOINED)
+        return ()
+    match command:
+        case ReportRole():
+            changed = MembershipRoleChanged(at=command.at, peer=command.peer, history=command.history)
+            return (changed,) if state.peer != command.peer else ()
+        case ReportManagers(managers=managers):
+            return (MembershipManagersChanged(managers=managers),) if managers != state.managers else ()
+        case ReportAddresses(addresses=addresses):
+            return (MembershipMoved(addresses=addresses),) if addresses != state.addresses else ()
+        case ForkCluster(at=at, peer=peer, history=history, addresses=addresses):
+            return (MembershipForked(at=at, peer=peer, history=history, addresses=addresses, pending=True),)
+        case ReportLogForked():
+            return (MembershipLogForked(point=command.point),) if state.must_fork else ()
+        case ReportQuorum(lost_at=lost_at):
+            quorum = MembershipQuorumChanged(lost_at=lost_at or state.quorum_lost_at, regained=not lost_at)
+            return (quorum,) if bool(lost_at) != bool(state.quorum_lost_at) else ()
+        case ReportRecovery(recovering=recovering):
+            return (MembershipRecoveryChanged(recovering=recovering),) if recovering != state.recovering else ()
+        case ReportLogRewound():
+            return (MembershipLogRewound(position=command.position),)
+        case ReportDiskRecovered():
+            return (MembershipDiskRecovered(full_at=command.full_at),)
+        case LeaveCluster():
+            return (MembershipLeft(at=command.at),)
+        case ReportClusterChange():
+            if command.position <= state.told:
+                return ()
+            return (
+                ClusterChanged(
+                    position=command.position,
+                    type=command.type,
+                    action=command.action,
+                    actor_id=command.actor_id,
+                    attributes=command.attributes,
+                ),
+            )
+        case _:
+            assert_never(command)
+
+
+def _join(state: MembershipState, command: ReportJoined) -> tuple[Event, ...]:
+    if state.joined:
+        raise Rejected(Reason.UNAVAILABLE, ALREADY_JOINED)
+    return (
+        MembershipJoined(
+            at=command.at,
+            cluster_id=command.cluster_id,
+            node_id=command.node_id,
+            peer=command.peer,
+            addresses=command.addresses,
+            managers=command.managers,
+            history=command.history,
+        ),
+    )
+
+
+DECIDER: Decider[MembershipState] = Decider(
+    name="membership",
+    initial=lambda key: MembershipState(),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: not state.joined,
+    commands=MembershipCommands.__args__,
+    events=MembershipEvent.__args__,
+    endings=(MembershipLeft,),
+)

@@ -1,0 +1,264 @@
+"""A network of the whole cluster. Stored in the cluster's log.
+
+A node that needs the network makes a copy with the same id in its own log (network.py). The addresses of tasks and
+services are in their own streams; those of plain containers, the network's guests, are here.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.network.network import NetworkSettings
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.drivers import DEFAULT_IPAM
+from engine.aggregates.values.network.subnet import Pool
+from engine.aggregates.values.swarm.cluster import NodeID, refused
+from engine.errors import Reason, Rejected
+
+
+class Guest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A plain container on an attachable network. wanted, mac_address: what its user chose. names: in DNS; none while
+    it does not run. The leader sets either addresses or error."""
+
+    node_id: NodeID
+    wanted: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+    error: str = ""
+    mac_address: str = ""
+
+
+class SwarmNetworkCommand(Command, frozen=True, kw_only=True):
+    network_id: NetworkID
+
+    @property
+    def key(self) -> str:
+        return self.network_id
+
+
+class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
+    """In one transaction with `ReserveName` for each of `unique_names`. vni: its number in VXLAN; 0 if each node has a
+    separate network of a local driver. The number of a plugin's network is not used for a tunnel."""
+
+    BEGINS: ClassVar[bool] = True
+    at: int
+    settings: NetworkSettings
+    vni: int = 0
+
+
+class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
+    """The network's plugins have answered. options: what its driver adds. secrets: replaces the settings'."""
+
+    pools: tuple[Pool, ...]
+    options: Mapping[str, str] = {}
+    secrets: EncryptedValue | None = None
+
+
+class ReportGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
+    """A node has this container on the network. Does nothing if it is another node's."""
+
+    container_id: str
+    node_id: NodeID
+    wanted: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+    mac_address: str = ""
+
+
+class AllocateGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
+    container_id: str
+    addresses: tuple[str, ...] = ()
+    error: str = ""
+
+
+class ReleaseGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
+    """Does nothing if the container is another node's."""
+
+    container_id: str
+    node_id: NodeID
+
+
+class RemoveSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
+    """In one transaction with `ReleaseName` for each of `unique_names`. error: how one of its plugins has failed."""
+
+    error: str = ""
+
+
+class SwarmNetworkCreated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "swarm_network.created"
+    at: int
+    settings: NetworkSettings
+    vni: int = 0
+    awaits_plugins: bool = False
+
+
+class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "swarm_network.pools_assigned"
+    pools: tuple[Pool, ...]
+    options: Mapping[str, str] = {}
+    secrets: EncryptedValue | None = None
+
+
+class GuestChanged(Event, frozen=True, kw_only=True):
+    """guest: None if the container has left."""
+
+    NAME: ClassVar[str] = "swarm_network.guest_changed"
+    container_id: str
+    guest: Guest | None = None
+
+
+class SwarmNetworkRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "swarm_network.removed"
+    name: str
+    error: str = ""
+
+
+SwarmNetworkEvent = SwarmNetworkCreated | SwarmPoolsAssigned | GuestChanged | SwarmNetworkRemoved
+
+
+class SwarmNetworkStatus(enum.Enum):
+    ABSENT = "absent"
+    PRESENT = "present"
+    REMOVED = "removed"
+
+
+_N = SwarmNetworkStatus
+TRANSITIONS: dict[tuple[SwarmNetworkStatus, type[Event]], tuple[SwarmNetworkStatus, str]] = {
+    (_N.ABSENT, SwarmNetworkCreated): (_N.PRESENT, "user"),
+    (_N.PRESENT, SwarmPoolsAssigned): (_N.PRESENT, "leader"),
+    (_N.PRESENT, GuestChanged): (_N.PRESENT, "node or leader"),
+    (_N.PRESENT, SwarmNetworkRemoved): (_N.REMOVED, "user or leader"),
+}
+
+
+class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
+    """guests: by the id of their container. awaits_plugins: they have not answered yet, so its pools and options
+    are not final. error: why the leader has removed it."""
+
+    id: NetworkID
+    status: SwarmNetworkStatus = SwarmNetworkStatus.ABSENT
+    created_at: int = 0
+    settings: NetworkSettings = NetworkSettings(name="", driver="")
+    vni: int = 0
+    guests: Mapping[str, Guest] = {}
+    awaits_plugins: bool = False
+    error: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.settings.name
+
+    @property
+    def ingress(self) -> bool:
+        return self.settings.ingress
+
+    @property
+    def needs_gateway(self) -> bool:
+        """Whether the containers of a network that spans nodes join the gateway network. A plugin says so later."""
+        return not self.settings.internal and not self.settings.has_plugins
+
+    @property
+    def pools(self) -> tuple[Pool, ...]:
+        """Those from which the leader allocates addresses."""
+        return self.settings.pools if self.vni and not self.awaits_plugins else ()
+
+    @property
+    def ipam_plugin(self) -> str:
+        """The plugin that the leader asks for addresses, or ""."""
+        return self.settings.ipam_driver if self.vni and self.settings.ipam_driver != DEFAULT_IPAM else ""
+
+    @property
+    def has_global_plugins(self) -> bool:
+        """Whether the leader calls a plugin for this network."""
+        return bool(self.ipam_plugin) or self.settings.driver_record.is_plugin
+
+
+def unique_names(network: SwarmNetworkState | CreateSwarmNetwork) -> tuple[str, ...]:
+    """Return what no other network may have. Two requests that were planned on the same state choose the same VNI, so
+    one is refused and planned again. That also keeps their subnets apart, because none is planned while a network
+    awaits its plugins."""
+    return (network.settings.name, *([f"vni/{network.vni}"] if network.vni else []))
+
+
+def evolve(state: SwarmNetworkState, event: SwarmNetworkEvent) -> SwarmNetworkState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0])
+    match event:
+        case SwarmNetworkCreated():
+            state = replace(state, created_at=event.at, settings=event.settings, vni=event.vni)
+            return replace(state, awaits_plugins=event.awaits_plugins)
+        case SwarmPoolsAssigned():
+            settings = replace(
+                state.settings,
+                pools=event.pools,
+                options={**state.settings.options, **event.options},
+                secrets=event.secrets or state.settings.secrets,
+            )
+            return replace(state, settings=settings, awaits_plugins=False)
+        case GuestChanged():
+            guests = {**state.guests, event.container_id: event.guest}
+            return replace(state, guests={key: guest for key, guest in guests.items() if guest is not None})
+        case SwarmNetworkRemoved():
+            return replace(state, awaits_plugins=False, error=event.error)
+        case _:
+            assert_never(event)
+
+
+SwarmNetworkCommands = (
+    CreateSwarmNetwork | AssignSwarmPools | ReportGuest | AllocateGuest | ReleaseGuest | RemoveSwarmNetwork
+)
+
+
+def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Event, ...]:
+    if isinstance(command, CreateSwarmNetwork):
+        awaits = replace(state, settings=command.settings, vni=command.vni).has_global_plugins
+        return (SwarmNetworkCreated(at=command.at, settings=command.settings, vni=command.vni, awaits_plugins=awaits),)
+    if state.status is not SwarmNetworkStatus.PRESENT:
+        raise Rejected(Reason.NOT_FOUND, f"network {state.id} not found")
+    if isinstance(command, RemoveSwarmNetwork):
+        for container_id, guest in state.guests.items():
+            if guest.names and not state.awaits_plugins:
+                raise refused("FailedPrecondition", f"network {state.id} is in use by container {container_id}")
+        return (SwarmNetworkRemoved(name=state.name, error=command.error),)
+    if isinstance(command, AssignSwarmPools):
+        return (
+            (SwarmPoolsAssigned(pools=command.pools, options=command.options, secrets=command.secrets),)
+            if state.awaits_plugins
+            else ()
+        )
+    if not state.settings.attachable:
+        words = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
+        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {words}")
+    before = state.guests.get(command.container_id)
+    after = _guest(before, command)
+    return () if after == before else (GuestChanged(container_id=command.container_id, guest=after),)
+
+
+def _guest(known: Guest | None, command: ReportGuest | AllocateGuest | ReleaseGuest) -> Guest | None:
+    if isinstance(command, AllocateGuest):
+        return known and replace(known, addresses=command.addresses, error=command.error)
+    if known is not None and known.node_id != command.node_id:
+        return known
+    if isinstance(command, ReleaseGuest):
+        return None
+    guest = known or Guest(node_id=command.node_id, wanted=command.wanted, mac_address=command.mac_address)
+    return replace(guest, names=command.names)
+
+
+DECIDER: Decider[SwarmNetworkState] = Decider(
+    name="swarm_network",
+    initial=lambda key: SwarmNetworkState(id=NetworkID(key)),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is SwarmNetworkStatus.REMOVED,
+    commands=SwarmNetworkCommands.__args__,
+    events=SwarmNetworkEvent.__args__,
+    endings=(SwarmNetworkRemoved,),
+)

@@ -1,0 +1,431 @@
+"""A task: one attempt to run a container of a service on a node. Stored in the cluster's log.
+
+The leader says what is desired of a task, and why; its node reports the phase that it has reached. Both only go
+forward: a task never runs twice, and another task takes its place. The exception is a shutdown of which the node has
+not been told yet (`provisional`).
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.swarm.cluster import ID_LENGTH, NodeID, refused
+from engine.aggregates.values.swarm.service import NetworkAddresses, PortConfig, ServiceID, TaskID
+
+
+class Phase(enum.Enum):
+    """Docker's `TaskState`, in its order. READY, RUNNING, SHUTDOWN and REMOVE can be desired."""
+
+    PENDING = "pending"
+    ASSIGNED = "assigned"
+    PREPARING = "preparing"
+    READY = "ready"
+    STARTING = "starting"
+    RUNNING = "running"
+    COMPLETE = "complete"
+    SHUTDOWN = "shutdown"
+    FAILED = "failed"
+    REJECTED = "rejected"
+    REMOVE = "remove"
+    ORPHANED = "orphaned"
+
+    def __init__(self, _word: str) -> None:
+        self.rank: int = len(type(self).__members__)
+
+    @property
+    def is_end(self) -> bool:
+        return self.rank > Phase.RUNNING.rank
+
+
+class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is known of a task. ports: those that it publishes on its own node."""
+
+    phase: Phase
+    error: str = ""
+    has_container: bool = False
+    pid: int = 0
+    exit_code: int = 0
+    ports: tuple[PortConfig, ...] = ()
+    is_unhealthy: bool = False
+    """It still runs, but is being stopped because of its health check."""
+    ipv6_ports: tuple[str, ...] = ()
+    """The targets of the mesh's ports on which it answers IPv6, as `80/tcp`. Only more of them are news, so that a task
+    cannot fill the log."""
+
+    def follows(self, earlier: Observation) -> bool:
+        now, before = ((each.phase.rank, each.is_unhealthy, len(each.ipv6_ports)) for each in (self, earlier))
+        return now > before
+
+
+class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Why a task was made, and what it inherits from the one that it replaces.
+
+    not_before: when it may start. attempts: restarts of its slot since the spec has changed. attempted_at: their times,
+    as far as they are within the policy's window. failures: (node, time) of the slot's recent failures.
+    crashes: how many of its predecessors in a row have ended soon after their start.
+    """
+
+    reason: str = ""
+    replaces: TaskID = TaskID("")
+    by_update: bool = False
+    not_before: int = 0
+    attempts: int = 0
+    attempted_at: tuple[int, ...] = ()
+    failures: tuple[tuple[NodeID, int], ...] = ()
+    crashes: int = 0
+
+
+class VolumeAttachment(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster volume that a task has got for one of its mounts. source: a name, or `group:` and a group."""
+
+    id: str
+    source: str
+    target: str
+    read_only: bool
+
+
+Claims = Mapping[str, int]
+"""What a task takes of its node: `cpu` (billionths), `memory` (bytes), `port:80/tcp`, and generic resources as
+`resource:SSD` or, for a named one, `resource:GPU=uuid`."""
+
+
+def container_of(task_id: str) -> ContainerID:
+    """Return the id of a task's container. A node's own log therefore tells whether the task has ever run there."""
+    return ContainerID(hashlib.sha256(f"task:{task_id}".encode()).hexdigest())
+
+
+class TaskCommand(Command, frozen=True, kw_only=True):
+    task_id: TaskID
+    at: int
+
+    @property
+    def key(self) -> str:
+        return self.task_id
+
+
+class CreateTask(TaskCommand, frozen=True, kw_only=True):
+    """In one transaction with the service's `BeginPlan`. See `TaskState`."""
+
+    BEGINS: ClassVar[bool] = True
+    service_id: ServiceID
+    serial: int
+    revision: int
+    slot: str
+    desired: Phase
+    origin: TaskOrigin
+
+
+class AssignTask(TaskCommand, frozen=True, kw_only=True):
+    node_id: NodeID
+    claims: Claims
+    addresses: NetworkAddresses
+    volumes: tuple[VolumeAttachment, ...] = ()
+
+
+class WantTask(TaskCommand, frozen=True, kw_only=True):
+    """Does nothing if a later phase is desired already, except that it makes a provisional shutdown final. given_up,
+    provisional: see `TaskState`."""
+
+    desired: Phase
+    reason: str
+    given_up: int = 0
+    provisional: bool = False
+
+
+class ReinstateTask(TaskCommand, frozen=True, kw_only=True):
+    """Take back a provisional shutdown. Does nothing for any other task."""
+
+
+class ReportTaskWithdrawn(TaskCommand, frozen=True, kw_only=True):
+    """No node sends new connections to the task any more. Does nothing unless it `is_draining`."""
+
+
+class ReportTask(TaskCommand, frozen=True, kw_only=True):
+    """Does nothing for a task of another node, and for a report that is repeated or late. node_id: "" if the task has
+    no node yet."""
+
+    node_id: NodeID
+    seen: Observation
+
+
+class RemoveTask(TaskCommand, frozen=True, kw_only=True):
+    pass
+
+
+class TaskCreated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "task.created"
+    at: int
+    service_id: ServiceID
+    serial: int
+    revision: int
+    slot: str
+    desired: Phase
+    origin: TaskOrigin
+
+
+class TaskAssigned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "task.assigned"
+    at: int
+    node_id: NodeID
+    claims: Mapping[str, int] = {}
+    addresses: Mapping[str, tuple[str, ...]] = {}
+    volumes: tuple[VolumeAttachment, ...] = ()
+
+
+class TaskWanted(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "task.wanted"
+    at: int
+    desired: Phase
+    reason: str
+    given_up: int = 0
+    provisional: bool = False
+
+
+class TaskReinstated(Event, frozen=True, kw_only=True):
+    """The task's node is back before another one has got its replacement, so it is wanted again."""
+
+    NAME: ClassVar[str] = "task.reinstated"
+    at: int
+
+
+class TaskWithdrawn(Event, frozen=True, kw_only=True):
+    """All nodes have taken the task out of their load balancers, so it may be stopped."""
+
+    NAME: ClassVar[str] = "task.withdrawn"
+    at: int
+
+
+class TaskReported(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "task.reported"
+    at: int
+    seen: Observation
+
+
+class TaskEnded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "task.ended"
+    at: int
+    seen: Observation
+
+
+class TaskRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "task.removed"
+    at: int
+
+
+TaskEvent = (
+    TaskCreated | TaskAssigned | TaskWanted | TaskReinstated | TaskWithdrawn | TaskReported | TaskEnded | TaskRemoved
+)
+
+
+class TaskStatus(enum.Enum):
+    ABSENT = "absent"
+    PENDING = "pending"
+    ASSIGNED = "assigned"
+    ENDED = "ended"
+    REMOVED = "removed"
+
+
+_T = TaskStatus
+TRANSITIONS: dict[tuple[TaskStatus, type[Event]], tuple[TaskStatus, str]] = {
+    (_T.ABSENT, TaskCreated): (_T.PENDING, "leader"),
+    (_T.PENDING, TaskReported): (_T.PENDING, "scheduler"),
+    (_T.PENDING, TaskWanted): (_T.PENDING, "leader"),
+    (_T.PENDING, TaskAssigned): (_T.ASSIGNED, "scheduler"),
+    (_T.PENDING, TaskEnded): (_T.ENDED, "leader"),
+    (_T.ASSIGNED, TaskReported): (_T.ASSIGNED, "node"),
+    (_T.ASSIGNED, TaskWanted): (_T.ASSIGNED, "leader"),
+    (_T.ASSIGNED, TaskReinstated): (_T.ASSIGNED, "leader"),
+    (_T.ASSIGNED, TaskWithdrawn): (_T.ASSIGNED, "leader"),
+    (_T.ASSIGNED, TaskEnded): (_T.ENDED, "node, or the leader for a lost one"),
+    (_T.ENDED, TaskWanted): (_T.ENDED, "leader"),
+    (_T.ENDED, TaskRemoved): (_T.REMOVED, "reaper"),
+}
+
+
+class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """serial: its number among the tasks of its service. revision: the service's version when it was made. slot: the
+    number of a replica or completion, or for the global modes a node's id. given_up: the service's version at which the
+    restart policy left the slot empty after this task; else 0. running_at: 0 if it was never seen running.
+    provisional: it was shut down because its node was lost, and the node is not told before the leader has decided
+    whether it may keep the task."""
+
+    id: TaskID
+    status: TaskStatus = TaskStatus.ABSENT
+    service_id: ServiceID = ServiceID("")
+    serial: int = 0
+    revision: int = 0
+    slot: str = ""
+    origin: TaskOrigin = TaskOrigin()
+    desired: Phase = Phase.READY
+    given_up: int = 0
+    node_id: NodeID = NodeID("")
+    claims: Mapping[str, int] = {}
+    addresses: Mapping[str, tuple[str, ...]] = {}
+    volumes: tuple[VolumeAttachment, ...] = ()
+    seen: Observation = Observation(phase=Phase.PENDING)
+    version: int = 0
+    created_at: int = 0
+    updated_at: int = 0
+    seen_at: int = 0
+    running_at: int = 0
+    is_withdrawn: bool = False
+    provisional: bool = False
+
+    @property
+    def is_wanted(self) -> bool:
+        return not self.desired.is_end
+
+    @property
+    def is_running(self) -> bool:
+        return self.seen.phase is Phase.RUNNING
+
+    @property
+    def serves(self) -> bool:
+        """Whether it gets the connections to its service."""
+        return self.is_wanted and self.is_running and not self.seen.is_unhealthy
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it is to be stopped, and some node may still send new connections to it."""
+        return self.is_running and not (self.is_wanted or self.provisional or self.is_withdrawn)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.status is TaskStatus.ENDED
+
+    @property
+    def occupies(self) -> bool:
+        """Whether it holds its claims and addresses."""
+        return self.status is TaskStatus.ASSIGNED
+
+    @property
+    def delay_ns(self) -> int:
+        """Between its creation and its earliest start."""
+        return max(0, self.origin.not_before - self.created_at)
+
+    @property
+    def slot_number(self) -> int:
+        """Docker's `Slot`: 0 in the global modes."""
+        return int(self.slot) if len(self.slot) < ID_LENGTH else 0
+
+    def name_in(self, service_name: str) -> str:
+        """`web.1.<id>`, also the name of its container."""
+        return f"{service_name}.{self.slot}.{self.id}"
+
+
+def evolve(state: TaskState, event: TaskEvent) -> TaskState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0], version=state.version + 1, updated_at=event.at)
+    match event:
+        case TaskCreated():
+            return replace(
+                state,
+                service_id=event.service_id,
+                serial=event.serial,
+                revision=event.revision,
+                slot=event.slot,
+                desired=event.desired,
+                origin=event.origin,
+                created_at=event.at,
+                seen_at=event.at,
+            )
+        case TaskAssigned():
+            state = replace(state, node_id=event.node_id, claims=event.claims, addresses=event.addresses)
+            return replace(state, volumes=event.volumes, seen=Observation(phase=Phase.ASSIGNED), seen_at=event.at)
+        case TaskWanted():
+            return replace(state, desired=event.desired, given_up=event.given_up, provisional=event.provisional)
+        case TaskWithdrawn():
+            return replace(state, is_withdrawn=True)
+        case TaskReinstated():
+            return replace(state, desired=Phase.RUNNING, provisional=False)
+        case TaskReported() | TaskEnded():
+            running_at = state.running_at or (event.at if event.seen.phase is Phase.RUNNING else 0)
+            return replace(state, seen=event.seen, seen_at=event.at, running_at=running_at)
+        case TaskRemoved():
+            return state
+        case _:
+            assert_never(event)
+
+
+TaskCommands = CreateTask | AssignTask | WantTask | ReinstateTask | ReportTaskWithdrawn | ReportTask | RemoveTask
+
+
+def decide(state: TaskState, command: TaskCommands) -> tuple[Event, ...]:
+    at = command.at
+    if (state.status is TaskStatus.ABSENT) != isinstance(command, CreateTask) or state.status is TaskStatus.REMOVED:
+        return ()
+    match command:
+        case CreateTask():
+            return (
+                TaskCreated(
+                    at=at,
+                    service_id=command.service_id,
+                    serial=command.serial,
+                    revision=command.revision,
+                    slot=command.slot,
+                    desired=command.desired,
+                    origin=command.origin,
+                ),
+            )
+        case AssignTask():
+            if state.status is not TaskStatus.PENDING:
+                raise refused("FailedPrecondition", f"task {state.id} does not wait for a node")
+            return (
+                TaskAssigned(
+                    at=at,
+                    node_id=command.node_id,
+                    claims=command.claims,
+                    addresses=command.addresses,
+                    volumes=command.volumes,
+                ),
+            )
+        case WantTask():
+            return _want(state, command)
+        case ReportTaskWithdrawn():
+            return (TaskWithdrawn(at=at),) if state.is_draining else ()
+        case ReinstateTask():
+            return (TaskReinstated(at=at),) if state.provisional and state.occupies else ()
+        case ReportTask(seen=seen):
+            is_new = seen.follows(state.seen) if state.node_id else seen != state.seen
+            if state.has_ended or command.node_id != state.node_id or not is_new:
+                return ()
+            return (TaskEnded(at=at, seen=seen) if seen.phase.is_end else TaskReported(at=at, seen=seen),)
+        case RemoveTask():
+            return (TaskRemoved(at=at),) if state.has_ended else ()
+        case _:
+            assert_never(command)
+
+
+def _want(state: TaskState, command: WantTask) -> tuple[Event, ...]:
+    confirms = state.provisional and not command.provisional and command.desired is state.desired
+    if command.desired.rank <= state.desired.rank and not confirms:
+        return ()
+    wanted = TaskWanted(
+        at=command.at,
+        desired=command.desired,
+        reason=command.reason,
+        given_up=command.given_up,
+        provisional=command.provisional,
+    )
+    return (wanted,)
+
+
+DECIDER: Decider[TaskState] = Decider(
+    name="task",
+    initial=lambda key: TaskState(id=TaskID(key)),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is TaskStatus.REMOVED,
+    commands=TaskCommands.__args__,
+    events=TaskEvent.__args__,
+    endings=(TaskRemoved,),
+)

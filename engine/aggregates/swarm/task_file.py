@@ -1,0 +1,166 @@
+"""The lifecycle that secrets and configs share. Both are named files for tasks, stored in the cluster's log.
+
+A file's name and value never change; only its labels do. secret.py and config.py give the commands and events their own
+types, stored names, and the type of the value. Source of the messages: swarmkit manager/controlapi/secret.go.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, Generic, TypeVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import LABELS_ONLY, Driver, check_name, check_version, refused
+
+Value = bytes | EncryptedValue
+
+
+class FileCommand(Command, frozen=True, kw_only=True):
+    id: str
+    at: int
+
+    @property
+    def key(self) -> str:
+        return self.id
+
+
+class CreateFile(FileCommand, frozen=True, kw_only=True):
+    """In one transaction with `ReserveName`. driver: the plugin that has a secret's value; `value` is None then."""
+
+    BEGINS: ClassVar[bool] = True
+    name: str
+    labels: Mapping[str, str]
+    value: Value | None
+    templating: Driver | None
+    driver: Driver | None = None
+
+
+class UpdateFile(FileCommand, frozen=True, kw_only=True):
+    """Only labels can change. other_value: whether the client sent a value that differs from the file's."""
+
+    version: int
+    name: str
+    labels: Mapping[str, str]
+    other_value: bool
+
+
+class RemoveFile(FileCommand, frozen=True, kw_only=True):
+    """In one transaction with `ReleaseName`."""
+
+
+class FileCreated(Event, frozen=True, kw_only=True):
+    at: int
+    name: str
+    value: Value | None
+    labels: Mapping[str, str] = {}
+    templating: Driver | None = None
+    driver: Driver | None = None
+
+
+class FileUpdated(Event, frozen=True, kw_only=True):
+    at: int
+    labels: Mapping[str, str] = {}
+
+
+class FileRemoved(Event, frozen=True, kw_only=True):
+    at: int
+
+
+class FileStatus(enum.Enum):
+    ABSENT = "absent"
+    PRESENT = "present"
+    REMOVED = "removed"
+
+
+class FileState(msgspec.Struct, frozen=True, kw_only=True):
+    id: str
+    status: FileStatus = FileStatus.ABSENT
+    created_at: int = 0
+    updated_at: int = 0
+    version: int = 0
+    name: str = ""
+    labels: Mapping[str, str] = {}
+    value: Value | None = None
+    driver: Driver | None = None
+    templating: Driver | None = None
+
+
+S = TypeVar("S", bound=FileState)
+
+
+class FileKind(Generic[S]):
+    """The rules of one kind of file. name: of its aggregate. bytes_limit: each value is shorter than this."""
+
+    def __init__(
+        self,
+        name: str,
+        state: type[S],
+        commands: tuple[type[CreateFile], type[UpdateFile], type[RemoveFile]],
+        events: tuple[type[FileCreated], type[FileUpdated], type[FileRemoved]],
+        bytes_limit: int,
+    ) -> None:
+        self.name = name
+        self.create, self.update, self.remove = commands
+        self._created, self._updated, self._removed = events
+        self._bytes_limit = bytes_limit
+        self.transitions: dict[tuple[FileStatus, type[Event]], tuple[FileStatus, str]] = {
+            (FileStatus.ABSENT, self._created): (FileStatus.PRESENT, "user"),
+            (FileStatus.PRESENT, self._updated): (FileStatus.PRESENT, "user"),
+            (FileStatus.PRESENT, self._removed): (FileStatus.REMOVED, "user"),
+        }
+        self.decider: Decider[S] = Decider(
+            name=name,
+            initial=lambda key: state(id=key),
+            decide=self._decide,
+            evolve=self._evolve,
+            terminal=lambda state: state.status is FileStatus.REMOVED,
+            commands=commands,
+            events=events,
+            endings=(self._removed,),
+        )
+
+    def check_size(self, size: int) -> None:
+        """Check the size of a value in bytes, before it is encrypted. Raises Rejected."""
+        if not 1 <= size < self._bytes_limit:
+            words = f"{self.name} data must be larger than 0 and less than {self._bytes_limit} bytes"
+            raise refused("InvalidArgument", words)
+
+    def _evolve(self, state: S, event: FileCreated | FileUpdated | FileRemoved) -> S:
+        row = self.transitions.get((state.status, type(event)))
+        assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+        now = replace(state, status=row[0], updated_at=event.at, version=state.version + 1)
+        match event:
+            case FileCreated(name=name, labels=labels, value=value, templating=templating):
+                now = replace(now, created_at=event.at, name=name, labels=labels)
+                return replace(now, value=value, templating=templating, driver=event.driver)
+            case FileUpdated():
+                return replace(now, labels=event.labels)
+            case FileRemoved():
+                return now
+            case _:
+                assert_never(event)
+
+    def _decide(self, state: S, command: CreateFile | UpdateFile | RemoveFile) -> tuple[Event, ...]:
+        if state.status is not FileStatus.PRESENT and not command.BEGINS:
+            raise refused("NotFound", f"{self.name} {state.id} not found")
+        match command:
+            case CreateFile(name=name, labels=labels, value=value, templating=templating):
+                check_name(name)
+                created = self._created(
+                    at=command.at, name=name, labels=labels, value=value, templating=templating, driver=command.driver
+                )
+                return (created,)
+            case UpdateFile():
+                if command.name != state.name or command.other_value:
+                    raise refused("InvalidArgument", LABELS_ONLY)
+                check_version(state.version, command.version)
+                return (self._updated(at=command.at, labels=command.labels),)
+            case RemoveFile():
+                return (self._removed(at=command.at),)
+            case _:
+                assert_never(command)

@@ -1,0 +1,341 @@
+"""A volume of the whole cluster, which a CSI plugin provides (VOL-12). Stored in the cluster's log.
+
+Its status and its publications say which call of the plugin is due: docs/design/cluster-volumes.md.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import NodeID, check_version, refused
+from engine.aggregates.values.swarm.cluster_volume import VolumeInfo, VolumeSettings
+from engine.errors import Reason, Rejected
+
+
+class PublishState(enum.Enum):
+    ATTACHING = "pending-publish"
+    PUBLISHED = "published"
+    UNMOUNTING = "pending-node-unpublish"
+    DETACHING = "pending-controller-unpublish"
+
+
+_P = PublishState
+_WHEN_DONE = {_P.ATTACHING: _P.PUBLISHED, _P.UNMOUNTING: _P.DETACHING}
+_WHEN_WITHDRAWN = {_P.ATTACHING: _P.DETACHING, _P.PUBLISHED: _P.UNMOUNTING}
+
+
+class Publication(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A volume on one node. serial: its number among all that the volume has had. csi_node_id: the plugin's name for
+    the node. context: from the plugin on the leader, for the one on the node. error: of the pending call."""
+
+    serial: int
+    state: PublishState
+    csi_node_id: str
+    context: Mapping[str, str] = {}
+    error: str = ""
+    is_written: bool = False
+    """Whether a task on the node has been allowed to write."""
+
+    @property
+    def is_withdrawn(self) -> bool:
+        return self.state not in _WHEN_WITHDRAWN
+
+
+class ClusterVolumeCommand(Command, frozen=True, kw_only=True):
+    volume_id: str
+    at: int
+
+    @property
+    def key(self) -> str:
+        return self.volume_id
+
+
+class CreateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """In one transaction with `ReserveName`."""
+
+    BEGINS: ClassVar[bool] = True
+    settings: VolumeSettings
+    secrets: EncryptedValue | None = None
+
+
+class UpdateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    version: int
+    availability: str
+
+
+class ReportProvisioned(ClusterVolumeCommand, frozen=True, kw_only=True):
+    info: VolumeInfo
+    secrets: EncryptedValue | None = None
+
+
+class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """The plugin has failed to create or to delete the volume."""
+
+    error: str
+
+
+class PublishVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """Does nothing if another node has the volume under this CSI id: detaching one would detach both."""
+
+    node_id: NodeID
+    csi_node_id: str
+    is_written: bool
+
+
+class WithdrawVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    node_id: NodeID
+
+
+class ReportPublication(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """The outcome of the call that was due in a state. Does nothing if the publication has moved on since."""
+
+    node_id: NodeID
+    serial: int
+    state: PublishState
+    context: Mapping[str, str] = {}
+    error: str = ""
+
+
+class RemoveClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """Have the plugin delete the volume."""
+
+
+class ForgetClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
+    """After the plugin has deleted it, or by force. In one transaction with `ReleaseName`."""
+
+
+class ClusterVolumeCreated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster_volume.created"
+    at: int
+    settings: VolumeSettings
+    secrets: EncryptedValue | None = None
+
+
+class ClusterVolumeUpdated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster_volume.updated"
+    at: int
+    availability: str
+
+
+class ClusterVolumeProvisioned(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster_volume.provisioned"
+    at: int
+    info: VolumeInfo
+    secrets: EncryptedValue | None = None
+
+
+class ClusterVolumeFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster_volume.failed"
+    at: int
+    error: str
+
+
+class PublicationChanged(Event, frozen=True, kw_only=True):
+    """publication: None if it has ended."""
+
+    NAME: ClassVar[str] = "cluster_volume.publication_changed"
+    at: int
+    node_id: NodeID
+    publication: Publication | None = None
+
+
+class ClusterVolumeRemoveRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster_volume.remove_requested"
+    at: int
+
+
+class ClusterVolumeRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cluster_volume.removed"
+    at: int
+
+
+ClusterVolumeEvent = (
+    ClusterVolumeCreated
+    | ClusterVolumeUpdated
+    | ClusterVolumeProvisioned
+    | ClusterVolumeFailed
+    | PublicationChanged
+    | ClusterVolumeRemoveRequested
+    | ClusterVolumeRemoved
+)
+
+
+class ClusterVolumeStatus(enum.Enum):
+    ABSENT = "absent"
+    CREATING = "creating"
+    READY = "ready"
+    REMOVING = "removing"
+    REMOVED = "removed"
+
+
+_V = ClusterVolumeStatus
+TRANSITIONS: dict[tuple[ClusterVolumeStatus, type[Event]], tuple[ClusterVolumeStatus, str]] = {
+    (_V.ABSENT, ClusterVolumeCreated): (_V.CREATING, "user"),
+    (_V.CREATING, ClusterVolumeUpdated): (_V.CREATING, "user"),
+    (_V.CREATING, ClusterVolumeFailed): (_V.CREATING, "leader"),
+    (_V.CREATING, ClusterVolumeProvisioned): (_V.READY, "leader"),
+    (_V.CREATING, ClusterVolumeRemoveRequested): (_V.REMOVING, "user"),
+    (_V.CREATING, ClusterVolumeRemoved): (_V.REMOVED, "user, by force"),
+    (_V.READY, ClusterVolumeUpdated): (_V.READY, "user"),
+    (_V.READY, PublicationChanged): (_V.READY, "leader or node"),
+    (_V.READY, ClusterVolumeRemoveRequested): (_V.REMOVING, "user"),
+    (_V.READY, ClusterVolumeRemoved): (_V.REMOVED, "user, by force"),
+    (_V.REMOVING, ClusterVolumeProvisioned): (_V.REMOVING, "leader"),
+    (_V.REMOVING, ClusterVolumeFailed): (_V.REMOVING, "leader"),
+    (_V.REMOVING, ClusterVolumeRemoved): (_V.REMOVED, "leader, or the user by force"),
+}
+
+
+class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
+    """info: None until the plugin has created it. error: of its creation or deletion. version: counts the changes by
+    users. serial: of the newest publication. settings_secrets, info_secrets: the complete values, if these
+    have placeholders."""
+
+    id: str
+    status: ClusterVolumeStatus = ClusterVolumeStatus.ABSENT
+    settings: VolumeSettings = VolumeSettings()
+    info: VolumeInfo | None = None
+    error: str = ""
+    publications: Mapping[NodeID, Publication] = {}
+    serial: int = 0
+    version: int = 0
+    created_at: int = 0
+    updated_at: int = 0
+    settings_secrets: EncryptedValue | None = None
+    info_secrets: EncryptedValue | None = None
+
+    def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ClusterVolumeState:
+        """Return the state with its complete options, mount flags and context. It must not enter the log."""
+        settings, info = self.settings, self.info
+        if self.settings_secrets is not None:
+            created = msgspec.json.decode(decrypt(self.settings_secrets), type=VolumeSettings)
+            settings = replace(created, spec=replace(created.spec, availability=settings.spec.availability))
+        if self.info_secrets is not None:
+            info = msgspec.json.decode(decrypt(self.info_secrets), type=VolumeInfo)
+        return replace(self, settings=settings, info=info, settings_secrets=None, info_secrets=None)
+
+    @property
+    def name(self) -> str:
+        return self.settings.name
+
+    @property
+    def trouble(self) -> str:
+        """The error of a call that is being repeated; "" if there is none."""
+        return self.error or next((each.error for each in self.publications.values() if each.error), "")
+
+
+def evolve(state: ClusterVolumeState, event: ClusterVolumeEvent) -> ClusterVolumeState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0], updated_at=event.at)
+    match event:
+        case ClusterVolumeCreated():
+            return replace(
+                state, settings=event.settings, settings_secrets=event.secrets, created_at=event.at, version=1
+            )
+        case ClusterVolumeUpdated():
+            spec = replace(state.settings.spec, availability=event.availability)
+            return replace(state, settings=replace(state.settings, spec=spec), version=state.version + 1)
+        case ClusterVolumeProvisioned():
+            return replace(state, info=event.info, info_secrets=event.secrets, error="")
+        case ClusterVolumeFailed():
+            return replace(state, error=event.error)
+        case PublicationChanged(publication=changed):
+            kept = {key: each for key, each in {**state.publications, event.node_id: changed}.items() if each}
+            return replace(state, publications=kept, serial=max(state.serial, changed.serial if changed else 0))
+        case ClusterVolumeRemoveRequested() | ClusterVolumeRemoved():
+            return replace(state, error="")
+        case _:
+            assert_never(event)
+
+
+ClusterVolumeCommands = (
+    CreateClusterVolume
+    | UpdateClusterVolume
+    | ReportProvisioned
+    | ReportProvisionFailed
+    | PublishVolume
+    | WithdrawVolume
+    | ReportPublication
+    | RemoveClusterVolume
+    | ForgetClusterVolume
+)
+
+
+def decide(state: ClusterVolumeState, command: ClusterVolumeCommands) -> tuple[Event, ...]:
+    at = command.at
+    if isinstance(command, CreateClusterVolume):
+        return (ClusterVolumeCreated(at=at, settings=command.settings, secrets=command.secrets),)
+    if state.status in (_V.ABSENT, _V.REMOVED):
+        raise Rejected(Reason.NOT_FOUND, f"volume {state.id} not found")
+    match command:
+        case UpdateClusterVolume():
+            if state.status is _V.REMOVING:
+                raise refused("FailedPrecondition", f"volume {state.name} is being removed")
+            check_version(state.version, command.version)
+            return (ClusterVolumeUpdated(at=at, availability=command.availability),)
+        case ReportProvisioned():
+            return () if state.info else (ClusterVolumeProvisioned(at=at, info=command.info, secrets=command.secrets),)
+        case ReportProvisionFailed(error=error):
+            return (
+                () if state.status is _V.READY or error == state.error else (ClusterVolumeFailed(at=at, error=error),)
+            )
+        case PublishVolume() | WithdrawVolume() | ReportPublication():
+            after = _publication(state, command)
+            is_new = state.status is _V.READY and after != state.publications.get(command.node_id)
+            return (PublicationChanged(at=at, node_id=command.node_id, publication=after),) if is_new else ()
+        case RemoveClusterVolume():
+            if state.publications:
+                raise refused("FailedPrecondition", "volume is still in use")
+            return () if state.status is _V.REMOVING else (ClusterVolumeRemoveRequested(at=at),)
+        case ForgetClusterVolume():
+            return (ClusterVolumeRemoved(at=at),)
+        case _:
+            assert_never(command)
+
+
+def _publication(
+    state: ClusterVolumeState, command: PublishVolume | WithdrawVolume | ReportPublication
+) -> Publication | None:
+    known = state.publications.get(command.node_id)
+    if isinstance(command, PublishVolume):
+        if known is None and not any(each.csi_node_id == command.csi_node_id for each in state.publications.values()):
+            known = Publication(serial=state.serial + 1, state=_P.ATTACHING, csi_node_id=command.csi_node_id)
+        return known and replace(known, is_written=known.is_written or command.is_written)
+    if known is None:
+        return None
+    if isinstance(command, WithdrawVolume):
+        return known if known.is_withdrawn else replace(known, state=_WHEN_WITHDRAWN[known.state], error="")
+    if (known.serial, known.state) != (command.serial, command.state) or known.state is _P.PUBLISHED:
+        return known
+    if command.error:
+        return replace(known, error=command.error)
+    following = _WHEN_DONE.get(known.state)
+    return following and replace(known, state=following, context=command.context, error="")
+
+
+def call_outcome(volume: ClusterVolumeState, node_id: NodeID, at: int, error: str = "") -> ReportPublication:
+    """Return the report that the pending call of a publication has ended; without an error, in success."""
+    pending = volume.publications[node_id]
+    return ReportPublication(
+        volume_id=volume.id, at=at, node_id=node_id, serial=pending.serial, state=pending.state, error=error
+    )
+
+
+DECIDER: Decider[ClusterVolumeState] = Decider(
+    name="cluster_volume",
+    initial=lambda key: ClusterVolumeState(id=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is ClusterVolumeStatus.REMOVED,
+    commands=ClusterVolumeCommands.__args__,
+    events=ClusterVolumeEvent.__args__,
+    endings=(ClusterVolumeRemoved,),
+)

@@ -1,0 +1,1 @@
+"""The aggregates of the engine itself and of its host."""

@@ -1,0 +1,80 @@
+"""Named cursors: how far a reader of `/events` has come, kept for it by the engine. Small aggregate in one module."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+OF_WEBHOOK = "webhook."
+"""The beginning of names that clients can only read."""
+VALID_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
+
+
+class CursorCommand(Command, frozen=True, kw_only=True):
+    name: str
+
+    @property
+    def key(self) -> str:
+        return self.name
+
+
+class MoveCursor(CursorCommand, frozen=True, kw_only=True):
+    """after: the cursor of the last message that the reader has dealt with. The first move creates the cursor."""
+
+    after: int
+
+
+class RemoveCursor(CursorCommand, frozen=True, kw_only=True):
+    pass
+
+
+class CursorMoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cursor.moved"
+    after: int
+
+
+class CursorRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "cursor.removed"
+
+
+class CursorState(msgspec.Struct, frozen=True, kw_only=True):
+    name: str
+    exists: bool = False
+    after: int = 0
+
+    def existing(self) -> CursorState:
+        """Raises Rejected(NOT_FOUND)."""
+        if not self.exists:
+            raise Rejected(Reason.NOT_FOUND, f"no such cursor: {self.name}")
+        return self
+
+
+def decide(state: CursorState, command: MoveCursor | RemoveCursor) -> tuple[Event, ...]:
+    if isinstance(command, RemoveCursor):
+        state.existing()
+        return (CursorRemoved(),)
+    if not VALID_NAME.fullmatch(command.name):
+        raise Rejected(Reason.INVALID, f"invalid name of a cursor: it must match {VALID_NAME.pattern}")
+    return () if state.exists and state.after == command.after else (CursorMoved(after=command.after),)
+
+
+def evolve(state: CursorState, event: CursorMoved | CursorRemoved) -> CursorState:
+    if isinstance(event, CursorRemoved):
+        return CursorState(name=state.name)
+    return CursorState(name=state.name, exists=True, after=event.after)
+
+
+DECIDER: Decider[CursorState] = Decider(
+    name="cursor",
+    initial=lambda key: CursorState(name=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: not state.exists,
+    commands=(MoveCursor, RemoveCursor),
+    events=(CursorMoved, CursorRemoved),
+)

@@ -1,0 +1,131 @@
+"""Names that must be unique. Each name has its own stream, so two owners cannot hold one name.
+
+`name:container/web`, `name:network/backend`, `name:image/docker.io/library/alpine:latest`. A name is reserved in the
+same transaction that creates its object. Small aggregate in one module: commands, events, state, decide.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import ClassVar, assert_never
+
+import msgspec
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import short
+from engine.errors import Reason, Rejected
+
+
+class NameKind(enum.Enum):
+    CONTAINER = "container"
+    NETWORK = "network"
+    IMAGE = "image"
+    SECRET = "secret"  # noqa: S105 - the word, not a password
+    CONFIG = "config"
+    SERVICE = "service"
+    VOLUME = "volume"
+
+
+class NameCommand(Command, frozen=True, kw_only=True):
+    kind: NameKind
+    name: str
+
+    @property
+    def key(self) -> str:
+        return name_key(self.kind, self.name)
+
+
+class ReserveName(NameCommand, frozen=True, kw_only=True):
+    """Reserve a free name. Rejected(CONFLICT) if another owner has it. Idempotent for the same owner."""
+
+    owner: str
+
+
+class MoveName(NameCommand, frozen=True, kw_only=True):
+    """Take a name from any previous owner: a tag moves from image to image."""
+
+    owner: str
+
+
+class ReleaseName(NameCommand, frozen=True, kw_only=True):
+    """Release a name; does nothing if the owner does not have it."""
+
+    owner: str
+
+
+class NameReserved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "name.reserved"
+    owner: str
+
+
+class NameReleased(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "name.released"
+    owner: str
+
+
+class NameState(msgspec.Struct, frozen=True, kw_only=True):
+    owner: str = ""
+
+
+def name_key(kind: NameKind, name: str) -> str:
+    """Secrets, configs and services ignore the case of their names, as in swarmkit's store."""
+    ignores_case = kind in (NameKind.SECRET, NameKind.CONFIG, NameKind.SERVICE)
+    return f"{kind.value}/{name.lower() if ignores_case else name}"
+
+
+def evolve(state: NameState, event: NameReserved | NameReleased) -> NameState:
+    match event:
+        case NameReserved():
+            return NameState(owner=event.owner)
+        case NameReleased():
+            return NameState()
+        case _:
+            assert_never(event)
+
+
+def decide(state: NameState, command: ReserveName | MoveName | ReleaseName) -> tuple[Event, ...]:
+    match command:
+        case ReserveName():
+            if state.owner == command.owner:
+                return ()
+            if state.owner:
+                raise Rejected(Reason.CONFLICT, _taken(command, state.owner))
+            return (NameReserved(owner=command.owner),)
+        case MoveName():
+            return () if state.owner == command.owner else (NameReserved(owner=command.owner),)
+        case ReleaseName():
+            return (NameReleased(owner=state.owner),) if state.owner == command.owner else ()
+        case _:
+            assert_never(command)
+
+
+def _taken(command: ReserveName, owner: str) -> str:
+    match command.kind:
+        case NameKind.CONTAINER:
+            return (
+                f'Conflict. The container name "/{command.name}" is already in use by container "{owner}". '
+                "You have to remove (or rename) that container to be able to reuse that name."
+            )
+        case NameKind.NETWORK:
+            return f"network with name {command.name} already exists"
+        case NameKind.IMAGE:
+            return f"{command.name} is already the name of image {short(owner)}"
+        case NameKind.SERVICE:
+            words = f"name conflicts with an existing object: service {command.name} already exists"
+            return f"rpc error: code = AlreadyExists desc = {words}"
+        case NameKind.SECRET | NameKind.CONFIG | NameKind.VOLUME:
+            return f"rpc error: code = AlreadyExists desc = {command.kind.value} {command.name} already exists"
+        case _:
+            assert_never(command.kind)
+
+
+DECIDER: Decider[NameState] = Decider(
+    name="name",
+    initial=lambda key: NameState(),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: not state.owner,
+    commands=(ReserveName, MoveName, ReleaseName),
+    events=(NameReserved, NameReleased),
+    endings=(NameReleased,),
+)

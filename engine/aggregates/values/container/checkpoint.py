@@ -1,0 +1,29 @@
+"""A checkpoint: the saved processes of a container (CTR-45)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.values.ids import RESTRICTED_NAME
+from engine.errors import Reason, Rejected
+
+PATH_MAX = 4096
+
+
+class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """directory: the value of --checkpoint-dir; "" for the container's own."""
+
+    name: str
+    directory: str = ""
+
+    def path(self, container_folder: str) -> str:
+        return f"{self.directory or f'{container_folder}/checkpoints'}/{self.name}"
+
+
+def checked(name: str, directory: str = "") -> Checkpoint:
+    """Raises Rejected(INVALID). Source: moby daemon/checkpoint.go."""
+    if not RESTRICTED_NAME.fullmatch(name) or name.endswith("."):
+        raise Rejected(Reason.INVALID, f'invalid checkpoint ID "{name}", only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed')
+    if directory and (not directory.startswith("/") or "\0" in directory or len(directory) > PATH_MAX):
+        raise Rejected(Reason.INVALID, "the checkpoint directory must be an absolute path")
+    return Checkpoint(name=name, directory=directory.rstrip("/") or directory)

@@ -1,0 +1,14 @@
+"""Sizes of terminals."""
+
+from __future__ import annotations
+
+from engine.errors import Reason, Rejected
+
+CELLS_MAX = 0xFFFF
+"""The largest value of the kernel's `winsize`."""
+
+
+def check_size(size: tuple[int, int]) -> None:
+    """Check height and width in cells. Raises Rejected(INVALID)."""
+    if not all(0 <= cells <= CELLS_MAX for cells in size):
+        raise Rejected(Reason.INVALID, f"invalid ConsoleSize {list(size)}: value out of range")

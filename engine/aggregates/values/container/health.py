@@ -1,0 +1,41 @@
+"""The health of a container: its status and the results of probes."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
+
+
+class HealthStatus(enum.Enum):
+    NONE = "none"
+    STARTING = "starting"
+    HEALTHY = "healthy"
+    UNHEALTHY = "unhealthy"
+
+
+class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One probe: times in ns, exit_code -1 for a timeout, output at most 4096 bytes. In the log, the output is empty
+    and `encrypted_output` has it."""
+
+    started_at: int
+    finished_at: int
+    exit_code: int
+    output: str
+    encrypted_output: EncryptedValue | None = None
+
+    def opened(self, decrypt: Decrypt) -> HealthResult:
+        """Return the result with its output in the clear. It must not enter the log."""
+        if self.encrypted_output is None or (output := decrypt(self.encrypted_output)) is None:
+            return self
+        return msgspec.structs.replace(self, output=output.decode(), encrypted_output=None)
+
+
+class Health(msgspec.Struct, frozen=True, kw_only=True):
+    """`log`: the last five results that changed something. The health reactor keeps the other results."""
+
+    status: HealthStatus = HealthStatus.NONE
+    failing_streak: int = 0
+    log: tuple[HealthResult, ...] = ()

@@ -1,0 +1,69 @@
+"""Security options of the API: `name=value`, or the older form `name:value`."""
+
+from __future__ import annotations
+
+from engine.aggregates.values.container.config import HostConfig
+
+APPARMOR_DEFAULT = "docker-default"
+APPARMOR_UNCONFINED = "unconfined"
+MASKED_PATHS = (
+    "/proc/acpi",
+    "/proc/asound",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
+    "/sys/firmware",
+)
+TRUE, FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
+"""Boolean values that Go's strconv.ParseBool accepts."""
+READONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
+"""MASKED_PATHS are hidden from a container and READONLY_PATHS are read-only in it, by default (SEC-03)."""
+
+
+def security_option(host: HostConfig, name: str) -> str:
+    """Return the value of a security option, or ""."""
+    for option in host.security_opt or ():
+        for separator in ("=", ":"):
+            if option.startswith(name + separator):
+                return option[len(name) + 1 :]
+    return ""
+
+
+def has_writable_cgroups(host: HostConfig) -> bool:
+    """Whether the container may create cgroups: as `writable-cgroups` says; by default only if it is privileged."""
+    option = security_option(host, "writable-cgroups")
+    if "writable-cgroups" in (host.security_opt or ()):
+        return True
+    return option in TRUE if option else host.privileged
+
+
+def apparmor_profile(host: HostConfig) -> str:
+    """Return the AppArmor profile, for hosts that have AppArmor (SEC-04): the option's; by default none for privileged
+    containers, and Docker's own for others. It also applies to execs, including privileged ones. Source: moby
+    daemon/oci_linux.go, exec_linux.go."""
+    option = security_option(host, "apparmor")
+    return option or (APPARMOR_UNCONFINED if host.privileged else APPARMOR_DEFAULT)
+
+
+def masked_paths(host: HostConfig) -> tuple[str, ...]:
+    """Return the paths that are hidden from the container."""
+    if host.masked_paths is not None:
+        return host.masked_paths
+    return () if _is_open(host) else MASKED_PATHS
+
+
+def readonly_paths(host: HostConfig) -> tuple[str, ...]:
+    """Return the paths that are read-only in the container."""
+    if host.readonly_paths is not None:
+        return host.readonly_paths
+    return () if _is_open(host) else READONLY_PATHS
+
+
+def _is_open(host: HostConfig) -> bool:
+    return host.privileged or security_option(host, "systempaths") == "unconfined"

@@ -1,0 +1,83 @@
+"""The SELinux labels of a container (SEC-05). Pure.
+
+A label is `user:role:type:level`. The type separates containers from the host. The level has two categories that no
+other container has, which separates containers from each other. Source: moby daemon/create.go (generateSecurityOpt),
+opencontainers/selinux (InitLabels).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from engine.aggregates.values.container.config import HostConfig
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+CATEGORIES = 1024
+_PARTS = ("user", "role", "type", "level")
+_OPTION = regexp.compile(r"(?:user|role|type|filetype):[\w.-]{1,255}|level:[\w.,:-]{1,1000}")
+"""Labels become options of mounts, so they must have no quotes."""
+
+
+class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
+    """process: "" if its processes are not confined. mount: of its files."""
+
+    process: str
+    mount: str
+
+    @property
+    def level(self) -> str:
+        return _parts(self.mount)["level"]
+
+    @property
+    def shared(self) -> str:
+        """The label of files that every container may use."""
+        return _changed(self.mount, {"level": "s0"})
+
+
+def labels_of(
+    host: HostConfig, usual: SecurityLabels, level: str, donors: Sequence[SecurityLabels | None]
+) -> SecurityLabels | None:
+    """Return the labels of a new container. usual: the policy's. level: an unused one. donors: the labels of containers
+    whose pid or IPC namespace it shares. Raises Rejected(INVALID)."""
+    options = [option[6:] for option in host.security_opt or () if option.startswith(("label=", "label:"))]
+    if not options and (host.privileged or "host" in (host.pid_mode, host.ipc_mode)):
+        options = ["disable"]
+    if not options and donors:
+        if len(set(donors)) > 1:
+            raise Rejected(Reason.INVALID, "--ipc and --pid containers SELinux labels aren't the same")
+        return donors[0]
+    process = {"level": level} | dict(_pair(option) for option in options if option != "disable")
+    sources = {"user": "user", "type": "filetype", "level": "level"}
+    mount = {part: process[source] for part, source in sources.items() if source in process}
+    return SecurityLabels(
+        process="" if "disable" in options else _changed(usual.process, process), mount=_changed(usual.mount, mount)
+    )
+
+
+def unused_level(container_id: str, used: Collection[str]) -> str:
+    """The search begins at a pair that follows from the id, so concurrent creations do not all find the same."""
+    start = int(container_id[:8], 16)
+    for number in range(start, start + CATEGORIES**2):
+        low, high = sorted(divmod(number % CATEGORIES**2, CATEGORIES))
+        if low != high and (level := f"s0:c{low},c{high}") not in used:
+            return level
+    raise Rejected(Reason.CONFLICT, "all SELinux levels are in use")
+
+
+def _pair(option: str) -> tuple[str, str]:
+    if not _OPTION.fullmatch(option):
+        valid = "'disable' or 'user, role, level, type, filetype' followed by ':' and a value"
+        raise Rejected(Reason.INVALID, f'bad label option "{option}", valid options {valid}')
+    name, _, value = option.partition(":")
+    return name, value
+
+
+def _parts(label: str) -> dict[str, str]:
+    return dict(zip(_PARTS, label.split(":", 3), strict=True))
+
+
+def _changed(label: str, changes: dict[str, str]) -> str:
+    return ":".join(changes.get(name, value) for name, value in _parts(label).items())

@@ -1,0 +1,32 @@
+"""Names of kernel parameters, as sysctl(8) reads them: the first `.` or `/` in a name decides which of them
+separates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from engine.errors import Reason, Rejected
+
+_SWAP = str.maketrans("./", "/.")
+
+
+def dotted(name: str) -> str:
+    """`net/ipv4/conf/eth0.100/forwarding` is `net.ipv4.conf.eth0/100.forwarding`."""
+    first = next((character for character in name if character in "./"), ".")
+    return name if first == "." else name.translate(_SWAP)
+
+
+def sysctl_path(name: str) -> str:
+    """`net.ipv4.conf.eth0/100.forwarding` is `/proc/sys/net/ipv4/conf/eth0.100/forwarding`. Raises Rejected(INVALID)
+    for a name that leaves its directory: `net.//.kernel.core_pattern` would be a parameter of the host."""
+    path = name.translate(_SWAP)
+    if any(part in ("", ".", "..") for part in path.split("/")):
+        raise Rejected(Reason.INVALID, f'sysctl "{name}" is not the name of a kernel parameter')
+    return f"/proc/sys/{path}"
+
+
+def has_ipv6(sysctls: Mapping[str, str] | None) -> bool:
+    """Whether a network namespace with these settings has IPv6. Source: moby checks `lo`."""
+    given = {dotted(name): value.strip() for name, value in (sysctls or {}).items()}
+    switches = ("net.ipv6.conf.all.disable_ipv6", "net.ipv6.conf.lo.disable_ipv6")
+    return all(given.get(name, "0") == "0" for name in switches)

@@ -1,0 +1,1 @@
+"""Values that describe images and their content."""

@@ -1,0 +1,19 @@
+"""The options of `docker commit`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.image.reference import Reference
+
+
+class CommitRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """config: replaces the container's own configuration. changes: Dockerfile instructions that are applied to it."""
+
+    reference: Reference | None = None
+    author: str = ""
+    comment: str = ""
+    pause: bool = True
+    changes: tuple[str, ...] = ()
+    config: ContainerConfig | None = None

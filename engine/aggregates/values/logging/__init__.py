@@ -1,0 +1,1 @@
+"""Values of log drivers: their options, files and tags."""

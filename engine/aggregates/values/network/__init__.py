@@ -1,0 +1,1 @@
+"""Values that describe networks, endpoints and published ports."""

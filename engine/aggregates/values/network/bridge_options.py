@@ -1,0 +1,49 @@
+"""Options of bridge networks that affect addresses and published ports, by Docker's names.
+
+Source: moby daemon/libnetwork/drivers/bridge/labels.go.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Mapping
+
+from engine.aggregates.values.network.ports import ANY_ADDRESSES
+from engine.aggregates.values.network.subnet import Pool
+
+BRIDGE_NAME = "com.docker.network.bridge.name"
+HOST_BINDING = "com.docker.network.bridge.host_binding_ipv4"
+"""The host address of ports that are published without one. Despite its name it may be an IPv6 address."""
+GATEWAY_MODES = {
+    4: "com.docker.network.bridge.gateway_mode_ipv4",
+    6: "com.docker.network.bridge.gateway_mode_ipv6",
+}
+ROUTED = "routed"
+INHIBIT_IPV4 = "com.docker.network.bridge.inhibit_ipv4"
+TRUE = ("1", "t", "T", "TRUE", "true", "True")
+DEFAULT_GATEWAYS = {4: "DefaultGatewayIPv4", 6: "DefaultGatewayIPv6"}
+"""Names of auxiliary addresses that replace the bridge as the containers' default gateway."""
+
+
+def host_addresses(options: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the host addresses of a port that is published without one: all, unless the network has HOST_BINDING."""
+    text = options.get(HOST_BINDING, "")
+    if not text or text == ANY_ADDRESSES[0]:
+        return ANY_ADDRESSES
+    return (str(ipaddress.ip_address(text)),)
+
+
+def default_gateway(pool: Pool) -> str:
+    """Return the default gateway of containers with an address from this pool; "" if there is none."""
+    return pool.auxiliary.get(DEFAULT_GATEWAYS[6 if ":" in pool.subnet else 4], pool.gateway)
+
+
+def is_routed(options: Mapping[str, str], version: int) -> bool:
+    """Whether other hosts route to the network's addresses of this family, so that no host port is needed."""
+    return options.get(GATEWAY_MODES[version], "") == ROUTED
+
+
+def needs_gateway(options: Mapping[str, str], version: int, *, internal: bool) -> bool:
+    """False if the host has no address of this family on the bridge, and containers have no route to one."""
+    inhibited = version == 4 and options.get(INHIBIT_IPV4, "") in TRUE
+    return not (internal and (inhibited or options.get(GATEWAY_MODES[version], "") == "isolated"))

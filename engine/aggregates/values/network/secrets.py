@@ -1,0 +1,25 @@
+"""Keeps the options that networks and endpoints pass to plugins out of the log. Pure.
+
+Docker's own options are public, because the engine plans with them. For any other, the log has a placeholder, and the
+complete options are stored beside it, encrypted.
+"""
+
+from __future__ import annotations
+
+from engine.aggregates.values.volume.secrets import PLACEHOLDER, Options
+
+PUBLIC_PREFIX = "com.docker.network."
+PUBLIC_OPTIONS = frozenset({"parent", "macvlan_mode", "ipvlan_mode", "ipvlan_flag", "encrypted"})
+
+
+def masked(options: Options) -> Options:
+    """Return the options with a placeholder for each secret value."""
+    return {
+        name: value if not value or name in PUBLIC_OPTIONS or name.startswith(PUBLIC_PREFIX) else PLACEHOLDER
+        for name, value in options.items()
+    }
+
+
+def unmasked(options: Options, complete: Options) -> Options:
+    """Return the options with the value from `complete` for each placeholder."""
+    return {name: complete.get(name, value) if value == PLACEHOLDER else value for name, value in options.items()}

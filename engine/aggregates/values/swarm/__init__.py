@@ -1,0 +1,1 @@
+"""Values that describe a swarm, its services and its data path."""

@@ -1,0 +1,212 @@
+"""Values of clusters: the specs of clusters and nodes, root certificates, descriptions of nodes.
+
+Source of fields and defaults: Engine API `SwarmSpec`, `NodeSpec`, `NodeDescription`; swarmkit manager/manager.go.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import NewType
+
+import msgspec
+
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+ClusterID = NewType("ClusterID", str)
+NodeID = NewType("NodeID", str)
+SecretID = NewType("SecretID", str)
+ConfigID = NewType("ConfigID", str)
+"""25 digits in base 36, like all identifiers of a cluster."""
+
+ID_LENGTH = 25
+ID_BYTES = 16
+_DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
+INT64_MAX = 2**63 - 1
+"""A node can send larger numbers. Docker's clients would refuse each list that contains one."""
+SECOND_NS = 1_000_000_000
+HOUR_NS = 3600 * SECOND_NS
+CERTIFICATE_EXPIRY_MIN_NS = HOUR_NS
+DEFAULT_POOLS = ("10.0.0.0/8",)
+DEFAULT_SUBNET_SIZE = 24
+DEFAULT_DATA_PATH_PORT = 4789
+
+_NAME = regexp.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9-_.]*[a-zA-Z0-9])?")
+_NAME_LENGTH_MAX = 64
+
+_REASONS = {
+    "InvalidArgument": Reason.INVALID,
+    "FailedPrecondition": Reason.INVALID,
+    "NotFound": Reason.NOT_FOUND,
+    "AlreadyExists": Reason.CONFLICT,
+    "Unimplemented": Reason.NOT_IMPLEMENTED,
+    "Unavailable": Reason.UNAVAILABLE,
+    "Unknown": Reason.SYSTEM,
+}
+
+
+def base36(data: bytes, length: int) -> str:
+    """A number in base 36, with leading zeros."""
+    number, digits = int.from_bytes(data, "big"), ""
+    while number:
+        number, digit = divmod(number, 36)
+        digits = _DIGITS[digit] + digits
+    return digits.rjust(length, "0")
+
+
+def new_id(random: bytes) -> str:
+    """A new identifier for an object of a cluster. random: ID_BYTES random bytes."""
+    return base36(random, ID_LENGTH)
+
+
+def refused(code: str, words: str) -> Rejected:
+    """A refusal as clients of dockerd read it: its cluster is behind gRPC, whose code stands in front of the words.
+    Clients compare the whole text (docker-py: `update out of sequence`)."""
+    return Rejected(_REASONS.get(code, Reason.SYSTEM), f"rpc error: code = {code} desc = {words}")
+
+
+TASK_LABEL = "com.docker.swarm.task.id"
+"""Of the container of a task."""
+OUT_OF_SEQUENCE = "update out of sequence"
+LABELS_ONLY = "only updates to Labels are allowed"
+
+
+def check_version(current: int, asked: int) -> None:
+    """Check that an update names the current version, as read by its client. Raises Rejected."""
+    if current != asked:
+        raise refused("Unknown", OUT_OF_SEQUENCE)
+
+
+def check_name(name: str) -> None:
+    """Check the name of a secret or config. Raises Rejected."""
+    if not name:
+        raise refused("InvalidArgument", "name must be provided")
+    if len(name) > _NAME_LENGTH_MAX or not _NAME.fullmatch(name):
+        raise refused(
+            "InvalidArgument",
+            "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be"
+            " [a-zA-Z0-9]",
+        )
+
+
+class Role(enum.Enum):
+    WORKER = "worker"
+    MANAGER = "manager"
+
+
+class Availability(enum.Enum):
+    ACTIVE = "active"
+    PAUSE = "pause"
+    DRAIN = "drain"
+
+
+class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
+    """A server with CFSSL's API that signs for the managers. certificate: its root, PEM; "" for the current one."""
+
+    url: str
+    certificate: str = ""
+    options: Mapping[str, str] = {}
+
+
+class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of a cluster; the defaults are those of a new cluster. Times in ns. snapshot_interval: the events
+    in one sealed segment. slow_follower_entries: the newest entries that stay unsealed. The other Raft settings are
+    only stored and shown: all segments are kept, and an election takes ten ticks of a tenth of a second."""
+
+    labels: Mapping[str, str] = {}
+    task_history_limit: int = 5
+    snapshot_interval: int = 10_000
+    keep_old_snapshots: int = 0
+    slow_follower_entries: int = 500
+    heartbeat_tick: int = 1
+    election_tick: int = 10
+    heartbeat_period_ns: int = 5 * SECOND_NS
+    certificate_expiry_ns: int = 90 * 24 * HOUR_NS
+    force_rotate: int = 0
+    autolock: bool = False
+    external_cas: tuple[ExternalCA, ...] = ()
+
+    def check(self) -> None:
+        """Raises Rejected with swarmkit's messages (manager/controlapi/cluster.go). 0 means the default."""
+        if self.certificate_expiry_ns and self.certificate_expiry_ns < CERTIFICATE_EXPIRY_MIN_NS:
+            raise refused("InvalidArgument", "minimum certificate expiry time is: 1h0m0s")
+        if self.heartbeat_period_ns < 0:
+            raise refused("InvalidArgument", "heartbeat time period cannot be a negative duration")
+        if min(self.snapshot_interval, self.keep_old_snapshots, self.slow_follower_entries, self.force_rotate) < 0:
+            raise refused("InvalidArgument", "the settings of snapshots and ForceRotate cannot be negative")
+
+
+class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The end of the old history at `--force-new-cluster`. seal: hexadecimal. uncertain_from: the first event that was
+    kept although it was not known to be committed; position + 1 if there is none."""
+
+    position: int = 0
+    seal: str = ""
+    uncertain_from: int = 0
+
+
+class TrustRoot(msgspec.Struct, frozen=True, kw_only=True):
+    """The root certificate that nodes trust, PEM; its subject and public key, DER."""
+
+    certificate: str = ""
+    subject: bytes = b""
+    public_key: bytes = b""
+
+
+class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """The root certificate, which signs the nodes' certificates. key: its private key, PEM, encrypted. cross: the same
+    root signed by the previous one, PEM, for nodes that do not trust this one yet."""
+
+    trust: TrustRoot
+    key: EncryptedValue | None
+    """None if only an external CA has it."""
+    cross: str = ""
+
+
+class Driver(msgspec.Struct, frozen=True, kw_only=True):
+    """A named driver with options. It fills in the templates of secrets and configs, or has the value of a secret."""
+
+    name: str
+    options: Mapping[str, str] = {}
+
+
+class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's settings by users."""
+
+    role: Role
+    availability: Availability = Availability.ACTIVE
+    name: str = ""
+    labels: Mapping[str, str] = {}
+
+
+class CsiNode(msgspec.Struct, frozen=True, kw_only=True):
+    """What a CSI plugin says of its node. node_id: its own name for it. volumes_max: 0 for no limit."""
+
+    plugin: str
+    node_id: str
+    volumes_max: int = 0
+    topology: Mapping[str, str] = {}
+
+
+class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's description of itself. plugins: (type, name). trust: the root certificate that it trusts.
+    data_address: for the traffic of containers. generic_resources: amounts by kind; a named one is `GPU=name`: 1."""
+
+    hostname: str = ""
+    architecture: str = ""
+    os: str = "linux"
+    nano_cpus: int = 0
+    memory_bytes: int = 0
+    engine_version: str = ""
+    engine_labels: Mapping[str, str] = {}
+    plugins: tuple[tuple[str, str], ...] = ()
+    trust: TrustRoot = TrustRoot()
+    data_address: str = ""
+    tunnel_key: bytes = b""
+    """Public, for encrypted networks; b"" if the node's kernel has no WireGuard."""
+    generic_resources: Mapping[str, int] = {}
+    csi: tuple[CsiNode, ...] = ()
+    other_addresses: tuple[str, ...] = ()
+    """Of its host, besides data_address. The routing mesh treats clients that are nodes differently."""

@@ -1,0 +1,101 @@
+"""How packets of a cluster's containers travel from one node: what the port `Overlays` makes of the kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.endpoints import Endpoint
+
+ADDRESSES_MAX = 16
+"""How many of its host's other addresses a node reports for each family."""
+PATH_FAULTS_MAX = 8
+"""How many broken paths a node keeps probing, and reports."""
+VirtualIPs = Mapping[str, tuple[str, ...]]
+"""A virtual address, and the addresses of the same family that get its connections in turn."""
+
+
+class DataPeer(msgspec.Struct, frozen=True, array_like=True):
+    """A node. number: 1 to 65534, unique in the cluster. address: of the same family for all nodes. key: public, for
+    WireGuard; or b""."""
+
+    number: int
+    address: str
+    key: bytes = b""
+
+
+class PathFault(msgspec.Struct, frozen=True, array_like=True):
+    """A path to another node on which probes get no reply.
+
+    Attributes:
+        peer: That node's number.
+        port: The UDP port of VXLAN or WireGuard.
+        mtu: If only large packets are lost, the MTU that is needed between the nodes; otherwise 0.
+    """
+
+    peer: int
+    port: int
+    mtu: int = 0
+
+
+class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
+    """Joins the bridge of an overlay network to those of other nodes. mtu: of the containers' interfaces. remotes: for
+    each address of a container elsewhere, its MAC address and its node. Only those nodes may send into it."""
+
+    network_id: NetworkID
+    vni: int
+    mtu: int
+    is_encrypted: bool = False
+    remotes: Mapping[str, tuple[str, DataPeer]] = {}
+
+    @property
+    def senders(self) -> frozenset[DataPeer]:
+        """The other nodes that have a container on the network."""
+        return frozenset(peer for _, peer in self.remotes.values())
+
+
+class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
+    """A port that every node answers. local: the endpoints of this node's tasks on the gateway bridge, each with
+    its port. remote: how many tasks each other node has, by its number."""
+
+    protocol: str
+    port: int
+    local: tuple[tuple[Endpoint, int], ...] = ()
+    remote: Mapping[int, int] = {}
+
+    @property
+    def place(self) -> str:
+        return f"{self.port}/{self.protocol}"
+
+
+class Mesh(msgspec.Struct, frozen=True, kw_only=True):
+    """The routing mesh. bridge, subnet: of the gateway bridge. hidden: subnets of clients whose address may mean
+    another host where the task runs; tasks see this node's address instead. ipv6_ports: the ports with only those tasks
+    that answer IPv6; None if no node has IPv6. bridge_has_ipv6: its user has given the gateway bridge such a subnet."""
+
+    vni: int
+    mtu: int
+    bridge: str
+    subnet: str
+    ports: tuple[MeshPort, ...]
+    hidden: tuple[str, ...] = ()
+    is_encrypted: bool = False
+    ipv6_ports: tuple[MeshPort, ...] | None = None
+    bridge_has_ipv6: bool = False
+
+
+class DataPath(msgspec.Struct, frozen=True, kw_only=True):
+    """The default is a node without any. peers: the other nodes. port: UDP, for VXLAN; WireGuard has the next."""
+
+    own: DataPeer = DataPeer(0, "")
+    peers: tuple[DataPeer, ...] = ()
+    port: int = 0
+    tunnels: tuple[Tunnel, ...] = ()
+    mesh: Mesh | None = None
+
+    @property
+    def links(self) -> tuple[Tunnel | Mesh, ...]:
+        """All that has a VNI."""
+        return (*self.tunnels, self.mesh) if self.mesh else self.tunnels

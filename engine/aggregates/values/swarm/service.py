@@ -1,0 +1,437 @@
+"""The spec of a service, in the Engine API's vocabulary: requests, the log and `inspect` use one schema.
+
+Durations are ns. None means that the user left a setting out; the properties give the value that then applies.
+Source: Engine API `ServiceSpec`; the defaults are those of swarmkit api/defaults/service.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, ClassVar, NewType
+
+import msgspec
+from msgspec import field
+from msgspec.structs import replace
+
+from engine.aggregates.values.container.config import DriverConfig, HealthConfig, Mount, Ulimit, Value
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.swarm.cluster import SECOND_NS
+from engine.aggregates.values.volume.secrets import joined_mounts
+
+ServiceID = NewType("ServiceID", str)
+TaskID = NewType("TaskID", str)
+Count = Annotated[int, msgspec.Meta(ge=0)]
+PortNumber = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+
+STOP_GRACE_NS = 10 * SECOND_NS
+RESTART_DELAY_NS = 5 * SECOND_NS
+MONITOR_NS = 5 * SECOND_NS
+
+
+class FileTarget(Value, frozen=True, kw_only=True):
+    """Where a task finds a secret or config. uid, gid: decimal numbers."""
+
+    name: str = ""
+    uid: str = field(default="", name="UID")
+    gid: str = field(default="", name="GID")
+    mode: Count = 0
+
+
+class Empty(Value, frozen=True, kw_only=True):
+    """A setting of which only the presence counts."""
+
+
+class SecretReference(Value, frozen=True, kw_only=True):
+    KIND: ClassVar[str] = "secret"
+    file: FileTarget | None = None
+    id: str = field(default="", name="SecretID")
+    name: str = field(default="", name="SecretName")
+
+
+class ConfigReference(Value, frozen=True, kw_only=True):
+    """Has either a file, or `runtime`: then the config is for a credential spec, and no task sees it."""
+
+    KIND: ClassVar[str] = "config"
+    file: FileTarget | None = None
+    runtime: Empty | None = None
+    id: str = field(default="", name="ConfigID")
+    name: str = field(default="", name="ConfigName")
+
+
+class DNSConfig(Value, frozen=True, kw_only=True):
+    nameservers: tuple[str, ...] = ()
+    search: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+
+
+class SELinuxContext(Value, frozen=True, kw_only=True):
+    disable: bool = False
+    user: str = ""
+    role: str = ""
+    type: str = ""
+    level: str = ""
+
+
+class Confinement(Value, frozen=True, kw_only=True):
+    """The settings of seccomp or AppArmor. profile: JSON, for seccomp's mode `custom`."""
+
+    mode: str = ""
+    profile: bytes = b""
+
+
+class CredentialSpec(Value, frozen=True, kw_only=True, omit_defaults=False):
+    """Where Windows finds a managed service account: one of the three. config: an id."""
+
+    config: str = ""
+    file: str = ""
+    registry: str = ""
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """The fields that are set."""
+        return {kind: place for kind, place in msgspec.structs.asdict(self).items() if place}
+
+
+class Privileges(Value, frozen=True, kw_only=True):
+    credential_spec: CredentialSpec | None = None
+    selinux: SELinuxContext | None = field(default=None, name="SELinuxContext")
+    seccomp: Confinement | None = None
+    app_armor: Confinement | None = None
+    no_new_privileges: bool = False
+
+
+class ContainerSpec(Value, frozen=True, kw_only=True):
+    """command: replaces the image's entrypoint. hosts: lines of /etc/hosts. env: never stored, see `Revision`."""
+
+    image: str = ""
+    labels: Mapping[str, str] = {}
+    command: tuple[str, ...] = ()
+    args: tuple[str, ...] = ()
+    hostname: str = ""
+    env: tuple[str, ...] = ()
+    dir: str = ""
+    user: str = ""
+    groups: tuple[str, ...] = ()
+    privileges: Privileges | None = None
+    init: bool | None = None
+    stop_signal: str = ""
+    tty: bool = field(default=False, name="TTY")
+    open_stdin: bool = False
+    read_only: bool = False
+    mounts: tuple[Mount, ...] = ()
+    stop_grace_period: int | None = None
+    healthcheck: HealthConfig | None = None
+    hosts: tuple[str, ...] = ()
+    dns_config: DNSConfig | None = field(default=None, name="DNSConfig")
+    secrets: tuple[SecretReference, ...] = ()
+    configs: tuple[ConfigReference, ...] = ()
+    isolation: str = ""
+    sysctls: Mapping[str, str] = {}
+    capability_add: tuple[str, ...] = ()
+    capability_drop: tuple[str, ...] = ()
+    ulimits: tuple[Ulimit, ...] = ()
+    oom_score_adj: int = 0
+
+    @property
+    def references(self) -> tuple[SecretReference | ConfigReference, ...]:
+        return (*self.secrets, *self.configs)
+
+    @property
+    def stop_grace_ns(self) -> int:
+        return STOP_GRACE_NS if self.stop_grace_period is None else self.stop_grace_period
+
+
+class NamedResource(Value, frozen=True, kw_only=True):
+    kind: str = ""
+    value: str = ""
+
+
+class DiscreteResource(Value, frozen=True, kw_only=True):
+    kind: str = ""
+    value: Count = 0
+
+
+class GenericResource(Value, frozen=True, kw_only=True):
+    named_resource_spec: NamedResource | None = None
+    discrete_resource_spec: DiscreteResource | None = None
+
+
+class Amounts(Value, frozen=True, kw_only=True):
+    """Limits (with pids) or reservations (with generic resources); 0 means none."""
+
+    nano_cpus: int = field(default=0, name="NanoCPUs")
+    memory_bytes: int = 0
+    pids: int = 0
+    generic_resources: tuple[GenericResource, ...] = ()
+
+
+class Requirements(Value, frozen=True, kw_only=True):
+    """swap_bytes: in addition to the limit of memory; -1 means unlimited."""
+
+    limits: Amounts | None = None
+    reservations: Amounts | None = None
+    swap_bytes: int | None = None
+    memory_swappiness: int | None = None
+
+
+class TaskRestartPolicy(Value, frozen=True, kw_only=True):
+    """condition: none, on-failure or any. max_attempts: within the window; 0 means unlimited, for both."""
+
+    condition: str = ""
+    delay: int | None = None
+    max_attempts: Count | None = None
+    window: int | None = None
+
+    @property
+    def delay_ns(self) -> int:
+        return RESTART_DELAY_NS if self.delay is None else self.delay
+
+
+class SpreadOver(Value, frozen=True, kw_only=True):
+    spread_descriptor: str = ""
+
+
+class Preference(Value, frozen=True, kw_only=True):
+    spread: SpreadOver = SpreadOver()
+
+
+class NodePlatform(Value, frozen=True, kw_only=True):
+    architecture: str = ""
+    os: str = field(default="", name="OS")
+
+
+class Placement(Value, frozen=True, kw_only=True):
+    """max_replicas: on one node; 0 means unlimited."""
+
+    constraints: tuple[str, ...] = ()
+    preferences: tuple[Preference, ...] = ()
+    max_replicas: Count = 0
+    platforms: tuple[NodePlatform, ...] = ()
+
+
+class ServiceNetwork(Value, frozen=True, kw_only=True):
+    """target: a network's id, once the spec is stored."""
+
+    target: str = ""
+    aliases: tuple[str, ...] = ()
+    driver_opts: Mapping[str, str] = {}
+
+
+class PluginPrivilege(Value, frozen=True, kw_only=True, rename="lower"):
+    name: str = ""
+    description: str = ""
+    value: tuple[str, ...] = ()
+
+
+class PluginSpec(Value, frozen=True, kw_only=True, rename="lower"):
+    """What a task of the runtime `plugin` installs. remote: its reference in a registry."""
+
+    name: str = ""
+    remote: str = ""
+    privileges: tuple[PluginPrivilege, ...] = ()
+    disabled: bool = False
+    env: tuple[str, ...] = ()
+
+    @property
+    def local_name(self) -> str:
+        """Raises Rejected(INVALID)."""
+        return replace(parse(self.name or self.remote), digest="").with_default_tag().familiar
+
+
+class TaskSpec(Value, frozen=True, kw_only=True):
+    """force_update: a counter whose change replaces all tasks."""
+
+    container_spec: ContainerSpec = ContainerSpec()
+    plugin_spec: PluginSpec | None = None
+    resources: Requirements | None = None
+    restart_policy: TaskRestartPolicy | None = None
+    placement: Placement | None = None
+    networks: tuple[ServiceNetwork, ...] = ()
+    log_driver: DriverConfig | None = None
+    force_update: Count = 0
+    runtime: str = ""
+
+
+class Replicated(Value, frozen=True, kw_only=True):
+    replicas: Count | None = None
+
+
+class ReplicatedJob(Value, frozen=True, kw_only=True):
+    max_concurrent: Count | None = None
+    total_completions: Count | None = None
+
+
+class ServiceMode(Value, frozen=True, kw_only=True):
+    """A stored spec has exactly one of these, with all its numbers."""
+
+    replicated: Replicated | None = None
+    everywhere: Empty | None = field(default=None, name="Global")
+    replicated_job: ReplicatedJob | None = None
+    global_job: Empty | None = None
+
+    @property
+    def is_global(self) -> bool:
+        return self.everywhere is not None or self.global_job is not None
+
+    @property
+    def is_job(self) -> bool:
+        return self.replicated_job is not None or self.global_job is not None
+
+    @property
+    def name(self) -> str:
+        return ("global" if self.is_global else "replicated") + ("-job" if self.is_job else "")
+
+    @property
+    def slots(self) -> int:
+        """The number of replicas or completions; 0 for the global modes."""
+        if self.replicated_job is not None:
+            return self.replicated_job.total_completions or 0
+        return (self.replicated or Replicated()).replicas or 0
+
+
+class UpdatePolicy(Value, frozen=True, kw_only=True):
+    """Docker's UpdateConfig. parallelism: 0 means all at once. failure_action: pause, continue or rollback. monitor:
+    how long after its start the end of a task counts as a failure. order: stop-first or start-first."""
+
+    parallelism: Count = 0
+    delay: int = 0
+    failure_action: str = ""
+    monitor: int = 0
+    max_failure_ratio: float = 0.0
+    order: str = ""
+
+
+DEFAULT_UPDATE = UpdatePolicy(parallelism=1, failure_action="pause", monitor=MONITOR_NS, order="stop-first")
+
+
+class PortConfig(Value, frozen=True, kw_only=True):
+    """published_port: 0 asks for any. publish_mode: ingress (every node answers) or host (the task's node does)."""
+
+    name: str = ""
+    protocol: str = ""
+    target_port: PortNumber = 0
+    published_port: PortNumber = 0
+    publish_mode: str = ""
+
+    @property
+    def is_ingress(self) -> bool:
+        return self.publish_mode == "ingress"
+
+    @property
+    def place(self) -> str:
+        """`8080/tcp`, the side of the node."""
+        return f"{self.published_port}/{self.protocol}"
+
+    @property
+    def target(self) -> str:
+        """`80/tcp`, the side of the task."""
+        return f"{self.target_port}/{self.protocol}"
+
+
+class EndpointSpec(Value, frozen=True, kw_only=True):
+    """mode: vip or dnsrr."""
+
+    mode: str = ""
+    ports: tuple[PortConfig, ...] = ()
+
+
+class ServiceSpec(Value, frozen=True, kw_only=True):
+    """networks: where clients before API 1.44 may name them; never stored."""
+
+    name: str = ""
+    labels: Mapping[str, str] = {}
+    task_template: TaskSpec = TaskSpec()
+    mode: ServiceMode = ServiceMode()
+    update_config: UpdatePolicy | None = None
+    rollback_config: UpdatePolicy | None = None
+    networks: tuple[ServiceNetwork, ...] = ()
+    endpoint_spec: EndpointSpec | None = None
+
+    @property
+    def container(self) -> ContainerSpec:
+        return self.task_template.container_spec
+
+    @property
+    def placement(self) -> Placement:
+        return self.task_template.placement or Placement()
+
+    @property
+    def restart(self) -> TaskRestartPolicy:
+        return self.task_template.restart_policy or TaskRestartPolicy(condition="any")
+
+    @property
+    def resources(self) -> Requirements:
+        return self.task_template.resources or Requirements()
+
+    @property
+    def endpoint(self) -> EndpointSpec:
+        return self.endpoint_spec or EndpointSpec(mode="vip")
+
+    @property
+    def network_ids(self) -> tuple[str, ...]:
+        return tuple(network.target for network in self.task_template.networks)
+
+    @property
+    def needs_ingress(self) -> bool:
+        return any(port.is_ingress for port in self.endpoint.ports)
+
+    @property
+    def env(self) -> tuple[str, ...]:
+        return (self.task_template.plugin_spec or self.container).env
+
+    @property
+    def log_options(self) -> Mapping[str, str]:
+        return (self.task_template.log_driver or DriverConfig()).options or {}
+
+    def with_env(self, env: tuple[str, ...]) -> ServiceSpec:
+        if (plugin := self.task_template.plugin_spec) is None:
+            return self.with_container(replace(self.container, env=env))
+        return replace(self, task_template=replace(self.task_template, plugin_spec=replace(plugin, env=env)))
+
+    def with_log_options(self, options: Mapping[str, str]) -> ServiceSpec:
+        driver = replace(self.task_template.log_driver or DriverConfig(), options=options)
+        return replace(self, task_template=replace(self.task_template, log_driver=driver))
+
+    def with_network_options(self, options: Iterable[Mapping[str, str]]) -> ServiceSpec:
+        """options: the `driver_opts` of each network, in order."""
+        pairs = zip(self.task_template.networks, options, strict=True)
+        networks = tuple(replace(network, driver_opts=driver_opts) for network, driver_opts in pairs)
+        return replace(self, task_template=replace(self.task_template, networks=networks))
+
+    def with_container(self, container: ContainerSpec) -> ServiceSpec:
+        return replace(self, task_template=replace(self.task_template, container_spec=container))
+
+
+class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A spec as the log has it. env: the environment, a JSON list. Revisions of a service with equal environments share
+    one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry. log_secrets:
+    the secret options of the log driver, a JSON object, shared like `env`. mount_secrets: the same for the
+    options of volumes (volume_secrets.py). network_secrets: and for those of endpoints."""
+
+    spec: ServiceSpec
+    env: EncryptedValue | None = None
+    auth: EncryptedValue | None = None
+    log_secrets: EncryptedValue | None = None
+    mount_secrets: EncryptedValue | None = None
+    network_secrets: EncryptedValue | None = None
+
+    def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ServiceSpec:
+        """Return the spec with its environment and its secret options."""
+        spec = self.spec
+        if self.env is not None:
+            spec = spec.with_env(msgspec.json.decode(decrypt(self.env), type=tuple[str, ...]))
+        if self.log_secrets is not None:
+            secrets = msgspec.json.decode(decrypt(self.log_secrets), type=dict[str, str])
+            spec = spec.with_log_options({**spec.log_options, **secrets})
+        if self.mount_secrets is not None:
+            mounts = joined_mounts(spec.container.mounts, decrypt(self.mount_secrets))
+            spec = spec.with_container(replace(spec.container, mounts=mounts))
+        if self.network_secrets is not None:
+            options = msgspec.json.decode(decrypt(self.network_secrets), type=list[dict[str, str]])
+            spec = spec.with_network_options(options)
+        return spec
+
+
+NetworkAddresses = Mapping[str, tuple[str, ...]]
+"""By the id of a network: one address of each of its pools, in their order, without a prefix length."""

@@ -1,0 +1,54 @@
+"""The properties of volume drivers: one record for each driver. Pure.
+
+A volume is a directory of the engine. The options `type`, `device` and `o` of the driver `local` say what is mounted on
+it. The record of another driver translates that driver's options into these. The log stores the translation with the
+volume, so that the volume can be mounted even if the driver is no longer available.
+Source: moby daemon/volume/local.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from engine.gocompat import strconv
+
+Options = Mapping[str, str]
+
+LOCAL_OPTIONS = frozenset({"type", "o", "device", "size"})
+PLUGIN = "plugin"
+"""The only option of a translation that a plugin mounts: its name."""
+
+
+class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):
+    """check: raises ValueError for invalid options; its argument says whether the size of volumes can be limited.
+    local_options: translates the options into those of the driver `local`; None for that driver itself. pruned: whether
+    `volume prune` removes its volumes."""
+
+    name: str
+    check: Callable[[Options, bool], None]
+    local_options: Callable[[Options], Options] | None = None
+    pruned: bool = False
+
+
+def of_plugin(name: str) -> VolumeDriver:
+    """The plugin checks the options itself."""
+    return VolumeDriver(name=name, check=lambda _options, _quotas: None, local_options=lambda _options: {PLUGIN: name})
+
+
+def _check_local(options: Options, quotas: bool) -> None:
+    for option in options:
+        if option not in LOCAL_OPTIONS:
+            raise ValueError(f'invalid option: "{option}"')
+    if options.get("size") and strconv.binary_bytes(options["size"]) and not quotas:
+        raise ValueError("quota size requested but no quota support")
+    if (options.get("o") or options.get("device")) and not options.get("type"):
+        raise ValueError('missing required option: "type"')
+    if options.get("type") and not options.get("device"):
+        raise ValueError('missing required option: "device"')
+
+
+LOCAL = VolumeDriver(name="local", check=_check_local, pruned=True)
+
+DOCKERS: Mapping[str, VolumeDriver] = {LOCAL.name: LOCAL}

@@ -1,0 +1,63 @@
+"""Keeps the options of volumes out of the log: `o=username=u,password=p`, and whatever a plugin takes. Pure.
+
+An option is secret unless it is on the list here. The log has a placeholder for its value, so that rules can still see
+that it is set. The complete options are stored beside it, encrypted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.values.container.config import Mount
+from engine.aggregates.values.volume.drivers import PLUGIN
+
+Options = Mapping[str, str]
+
+PLACEHOLDER = "<sealed>"
+PUBLIC_OPTIONS = frozenset({"type", "device", "size", PLUGIN})
+"""Even these are secret if they contain `@`, as `//user:password@host/share` does."""
+
+
+class VolumeSecrets(msgspec.Struct, frozen=True):
+    """The complete values of a volume's fields of the same names."""
+
+    options: Options
+    mount_options: Options | None
+
+
+def masked(options: Options) -> Options:
+    """Return the options with a placeholder for each secret value."""
+    return {
+        name: value if not value or (name in PUBLIC_OPTIONS and "@" not in value) else PLACEHOLDER
+        for name, value in options.items()
+    }
+
+
+def split_mounts(mounts: Sequence[Mount]) -> tuple[tuple[Mount, ...], dict[int, Options]]:
+    """Return the mounts with masked options, and the complete options of those that had secrets, by their index."""
+    secrets = {index: options for index, options in enumerate(map(_options_of, mounts)) if masked(options) != options}
+    return _with_options(mounts, {index: masked(options) for index, options in secrets.items()}), secrets
+
+
+def joined_mounts(mounts: Sequence[Mount], secrets: bytes) -> tuple[Mount, ...]:
+    """Undo `split_mounts`, given its second result as JSON."""
+    return _with_options(mounts, msgspec.json.decode(secrets, type=dict[int, Options]))
+
+
+def _options_of(mount: Mount) -> Options:
+    driver = mount.volume_options.driver_config if mount.volume_options is not None else None
+    return (driver.options if driver is not None else None) or {}
+
+
+def _with_options(mounts: Sequence[Mount], options_by_index: Mapping[int, Options]) -> tuple[Mount, ...]:
+    changed = list(mounts)
+    for index, options in options_by_index.items():
+        volume = changed[index].volume_options
+        assert volume is not None, "only these have options"
+        assert volume.driver_config is not None, "only these have options"
+        driver = replace(volume.driver_config, options=options)
+        changed[index] = replace(changed[index], volume_options=replace(volume, driver_config=driver))
+    return tuple(changed)

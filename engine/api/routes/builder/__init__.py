@@ -1,0 +1,1 @@
+"""The routes of builds: the classic protocol and BuildKit's."""

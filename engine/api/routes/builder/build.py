@@ -1,0 +1,212 @@
+"""`POST /build`: builds an image from a build context, which is sent as a tar (BLD-01, BLD-02, BLD-15, BLD-22).
+
+Source: moby daemon/server/router/build/build_routes.go.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from collections.abc import Mapping
+from typing import TypeVar
+
+import msgspec
+from quart import Blueprint, Response
+
+from engine.aggregates.values.image.reference import Reference, parse
+from engine.api.context import ApiContext, BuildService
+from engine.api.http.request import EngineRequest, current_request
+from engine.api.http.responses import empty, json_response
+from engine.api.http.streaming import Emit, progress_stream
+from engine.api.operations.image_platforms import platform_of
+from engine.api.operations.prune import record_prune
+from engine.api.params import Query, cause_of, credentials_from
+from engine.drivers.interfaces.registry import Credentials
+from engine.errors import Reason, Rejected
+from engine.gocompat import timestamps
+from engine.planning.builder.cache_policy import AGES, Prune, terms_of
+from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
+
+T = TypeVar("T")
+_LIMITS = ("memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "cpusetcpus", "cpusetmems")
+_CACHE_FILTERS = frozenset("until unused-for id parent type description inuse shared private".split())
+_OWN_NETWORKS = frozenset({"", "default", "bridge"})
+
+
+class _Ulimit(msgspec.Struct, frozen=True):
+    name: str = msgspec.field(name="Name")
+    soft: int = msgspec.field(name="Soft")
+    hard: int = msgspec.field(name="Hard")
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("build", __name__)
+
+    @routes.post("/build")
+    async def build() -> Response:
+        request = current_request()
+        query = Query.of(request)
+        _refuse_what_is_missing(query, experimental=context.config.experimental)
+        wish, cause, builds = wish_of(query, request, context), cause_of(request), await service_of(context)
+
+        async def produce(emit: Emit) -> None:
+            await builds.build_archive(wish, request.body, emit, cause)
+
+        return await progress_stream(produce)
+
+    @routes.post("/build/cancel")
+    async def cancel() -> Response:
+        client_id = Query.of(current_request()).text("id")
+        if not client_id:
+            raise Rejected(Reason.INVALID, "build ID not provided")
+        (await service_of(context)).cancel(client_id)
+        return empty(200)
+
+    @routes.post("/build/prune")
+    async def prune() -> Response:
+        """BLD-13."""
+        request = current_request()
+        wanted = _prune_of(Query.of(request), request, context.clock.now_ns())
+        gone = await (await service_of(context)).prune(wanted, cause_of(request))
+        reclaimed = sum(record.size for record in gone)
+        await record_prune(context, "builder", reclaimed, cause_of(request))
+        return json_response({"CachesDeleted": [record.id for record in gone], "SpaceReclaimed": reclaimed})
+
+    return routes
+
+
+def _prune_of(query: Query, request: EngineRequest, now_ns: int) -> Prune:
+    """Raises Rejected(INVALID)."""
+    given = query.filters().validate(_CACHE_FILTERS)
+    until = [value for name in AGES for value in given.get(name)]
+    if len(until) > 1:
+        raise Rejected(Reason.INVALID, "more than one until filter specified")
+    moment = timestamps.timestamp_ns(until[0], now_ns=now_ns) if until else now_ns
+    filters = {name: given.get(name) for name in _CACHE_FILTERS - AGES if given.get(name)}
+    if any(len(values) > 1 for values in filters.values()):
+        raise Rejected(Reason.INVALID, "filters expect only one value")
+    terms = terms_of((name, values[0]) for name, values in filters.items())
+    reserved = query.integer("keep-storage") or 0
+    if request.api_version < (1, 48):
+        return Prune(all=query.flag("all"), unused_ns=now_ns - moment, filters=(terms,), reserved=reserved)
+    return Prune(
+        all=query.flag("all"),
+        unused_ns=now_ns - moment,
+        filters=(terms,),
+        reserved=query.integer("reserved-space") or reserved,
+        max_used=query.integer("max-used-space") or 0,
+        min_free=query.integer("min-free-space") or 0,
+    )
+
+
+async def service_of(context: ApiContext) -> BuildService:
+    if context.builds is None:
+        raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it can not build images")
+    return await context.builds.service()
+
+
+def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:
+    if query.flag("squash") and experimental:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "squash is not implemented by this engine: use a multi-stage build")
+    if query.flag("squash"):
+        raise Rejected(Reason.INVALID, "squash is only supported with experimental mode")
+    if query.text("version") not in ("", "1", "2"):
+        raise Rejected(Reason.INVALID, f'invalid version "{query.text("version")}"')
+    if query.text("isolation").lower() not in ("", "default"):
+        raise Rejected(Reason.INVALID, f'unsupported isolation: "{query.text("isolation")}"')
+    if query.all("securityopt"):
+        raise Rejected(Reason.INVALID, "security options are not supported on linux")
+
+
+def wish_of(query: Query, request: EngineRequest, context: ApiContext) -> ArchiveBuild:
+    """Raises Rejected(INVALID) for invalid parameters."""
+    network = query.text("networkmode")
+    is_buildkit, remote = query.text("version") == "2", query.text("remote")
+    ulimits = _json(query, "ulimits", tuple[_Ulimit, ...], "ulimit settings")
+    options = {
+        "context": "" if is_buildkit and remote in (CLIENT, UPLOAD) else _remote(remote),
+        "filename": query.text("dockerfile") or "Dockerfile",
+        "target": query.text("target"),
+        "cgroup-parent": query.text("cgroupparent"),
+        "add-hosts": ",".join(_host(entry) for entry in query.all("extrahosts")),
+        "ulimit": ",".join(f"{limit.name}={limit.soft}:{limit.hard}" for limit in ulimits),
+        "shm-size": _positive(query, "shmsize"),
+        **{name: query.text(name) if name.startswith("cpuset") else _positive(query, name) for name in _LIMITS},
+        "force-network-mode": network if network in ("host", "none") else "",
+    }
+    options = {name: value for name, value in options.items() if value}
+    if query.flag("nocache"):
+        options["no-cache"] = ""
+    if request.api_version >= (1, 32) and query.text("platform"):
+        options["platform"] = str(platform_of(context, query.text("platform")))
+    arguments = _json(query, "buildargs", dict[str, str | None], "build args")
+    options |= {f"build-arg:{name}": value for name, value in arguments.items() if value is not None}
+    labels = _json(query, "labels", dict[str, str], "labels")
+    options |= {f"label:{name}": value for name, value in labels.items()}
+    return ArchiveBuild(
+        options=options,
+        names=_names(query),
+        network="" if network in _OWN_NETWORKS else network,
+        pull=query.flag("pull"),
+        quiet=query.flag("q"),
+        cache_from=_json(query, "cachefrom", tuple[str, ...], "cache-from"),
+        credentials=_credentials(request),
+        build_id=query.text("buildid"),
+        remote=remote,
+        is_buildkit=is_buildkit,
+        session=query.text("session"),
+        outputs=_json(query, "outputs", tuple[BuildOutput, ...], "outputs"),
+    )
+
+
+def _remote(address: str) -> str:
+    """Check the address of a context: empty, of a repository, or a URL."""
+    from engine.dockerfile.git import parse_git  # an engine that never builds does not load the frontend
+
+    if address and not address.startswith(("http://", "https://")) and parse_git(address) is None:
+        raise Rejected(Reason.INVALID, f"remoteURL ({address}) could not be recognized as URL")
+    return address
+
+
+def _names(query: Query) -> tuple[Reference, ...]:
+    found = []
+    for text in query.all("t"):
+        if not text:
+            continue
+        reference = parse(text)
+        if reference.digest:
+            raise Rejected(Reason.INVALID, "build tag cannot contain a digest")
+        found.append(reference.with_default_tag())
+    return tuple(dict.fromkeys(found))
+
+
+def _positive(query: Query, name: str) -> str:
+    """Return a number as text; "" if it is missing or zero, which means no limit."""
+    return str(query.integer(name) or "")
+
+
+def _host(entry: str) -> str:
+    """Convert `name:address` to the frontend's form."""
+    name, _, address = entry.partition(":")
+    return f"{name}={address}"
+
+
+def _json(query: Query, name: str, kind: type[T], what: str) -> T:
+    """Decode a JSON parameter; an empty value of its type if it is missing or null."""
+    text = query.text(name)
+    try:
+        found = msgspec.json.decode(text or "null", type=kind | None)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"error reading {what}: {error}") from error
+    return found or kind()
+
+
+def _credentials(request: EngineRequest) -> Mapping[str, Credentials]:
+    """Decode X-Registry-Config: credentials by registry. An invalid header counts as none, as in moby."""
+    encoded = request.headers.get("X-Registry-Config", "").replace("+", "-").replace("/", "_").rstrip("=")
+    if not encoded:
+        return {}
+    try:
+        return credentials_from(base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_"))
+    except (binascii.Error, msgspec.MsgspecError, ValueError, RecursionError):
+        return {}

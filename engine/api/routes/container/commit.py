@@ -1,0 +1,45 @@
+"""`POST /commit`: makes an image from a container's changes (CTR-34)."""
+
+from __future__ import annotations
+
+from quart import Blueprint, Response
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.image.commit import CommitRequest
+from engine.api.context import ApiContext
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import current_request
+from engine.api.http.responses import json_response
+from engine.api.params import Query, cause_of
+from engine.planning.image.references import tag_reference
+
+UNSETTLED = frozenset({Status.STARTING, Status.STARTING_AGAIN, Status.PAUSING, Status.UNPAUSING})
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("commit", __name__)
+
+    @routes.post("/commit")
+    async def commit() -> Response:
+        request = current_request()
+        query = Query.of(request)
+        config = await decode_body(request, ContainerConfig, required=False)
+        wanted = CommitRequest(
+            reference=tag_reference(query.text("repo"), query.text("tag")),
+            author=query.text("author"),
+            comment=query.text("comment"),
+            pause=context.config.cgroup_driver != "none" and (not query.text("pause") or query.flag("pause")),
+            changes=query.all("changes"),
+            config=config if config != ContainerConfig() else None,
+        )
+        state = context.views.containers.find(query.text("container"))
+        # Wait for operations in progress, as moby's container lock does.
+        state = await context.pump.until(
+            CONTAINER, state.container_id, lambda now: now.status not in UNSETTLED or now.commits
+        )
+        image_id = await context.images.commit(state, wanted, cause_of(request))
+        return json_response({"Id": image_id}, 201)
+
+    return routes

@@ -1,0 +1,130 @@
+"""`/containers/json` and `/containers/{id}/json`: `docker ps` and `docker inspect`, for the present and the past."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+from msgspec.json import encode as json_encode
+from msgspec.structs import replace
+from quart import Blueprint, Response
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.exec import ExecStatus
+from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
+from engine.api.context import ApiContext
+from engine.api.http.request import current_request
+from engine.api.http.responses import JSON, json_response
+from engine.api.http.versions import ApiVersion
+from engine.api.params import Query
+from engine.api.serializers import containers as shapes
+from engine.api.serializers.container_filters import ContainerFilter
+from engine.api.serializers.container_rows import ContainerRows
+from engine.eventlog.vault import open_strings
+
+START_WAIT_S = 1.0
+"""Inspections wait for a start until it is this old, so a start that hangs does not delay them. cAdvisor inspects a
+container when its cgroup appears, and ignores it from then on if it is not running."""
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("container_views", __name__)
+    reads = _Reads(context)
+
+    @routes.get("/containers/json")
+    async def listing() -> Response:
+        request = current_request()
+        query, version = Query.of(request), request.api_version
+        if query.flag("size"):
+            return Response(await reads.sized_listing(query, version), content_type=JSON)
+        if query.filters().values or (query.integer("limit") or 0) > 0:
+            return Response(reads.listing(query, version), content_type=JSON)
+        return Response(reads.plain_listing(version, everything=query.flag("all")), content_type=JSON)
+
+    @routes.get("/containers/<path:name>/json")
+    async def inspect(name: str) -> Response:
+        request = current_request()
+        state = context.views.containers.find(name)
+        if state.starting and "at" not in request.args:
+            age_s = abs(context.clock.now_ns() - state.start_requested_at) / 1e9
+            with trio.move_on_after(max(0.0, START_WAIT_S - age_s)):
+                await context.pump.until(CONTAINER, state.container_id, lambda now: not now.starting)
+            state = context.views.containers.find(state.container_id)
+        inspection = reads.inspect(state, request.api_version)
+        if Query.of(request).flag("size"):
+            inspection |= await reads.sizes(state)
+        return json_response(inspection)
+
+    return routes
+
+
+class _Reads:
+    """What the routes do, without HTTP."""
+
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._rows = ContainerRows(context.views, shows_manifests=not context.config.classic_store)
+
+    def plain_listing(self, api_version: ApiVersion, *, everything: bool) -> bytes:
+        return self._rows.listing(self._context.clock.now_ns(), api_version, everything=everything)
+
+    def listing(self, query: Query, api_version: ApiVersion) -> bytes:
+        return b"[" + b",".join(row for _, row in self._chosen(query, api_version)) + b"]\n"
+
+    async def sized_listing(self, query: Query, api_version: ApiVersion) -> bytes:
+        rows = []
+        for state, row in self._chosen(query, api_version):
+            sizes = {name: size for name, size in (await self.sizes(state)).items() if size}
+            rows.append(row[:-1] + b"," + json_encode(sizes)[1:] if sizes else row)
+        return b"[" + b",".join(rows) + b"]\n"
+
+    def _chosen(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, bytes]]:
+        """Return the rows of `docker ps` as JSON, newest first. `limit` counts containers of any state."""
+        views = self._context.views
+        limit = query.integer("limit") or 0
+        wanted = ContainerFilter(query.filters(), views)
+        everything = query.flag("all") or limit > 0 or wanted.names_states
+        now_ns = self._context.clock.now_ns()
+        chosen = []
+        for state in views.containers.newest_first():
+            if (everything or shapes.counts_as_running(state)) and wanted.accepts(state):
+                chosen.append((state, self._rows.row(state, now_ns, api_version)))
+                if len(chosen) == limit:
+                    break
+        self._rows.keep_only(len(views.containers))
+        return chosen
+
+    def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
+        context = self._context
+        decrypt = context.vault.open_if_possible
+        networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
+        state = replace(state, health=context.recent_health(state), networks=networks)
+        execs = context.views.execs.of(state.container_id)
+        inspection = shapes.inspection(
+            with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
+            env=open_strings(context.vault, state.env),
+            probes=[result.opened(decrypt) for result in state.health.log],
+            networks=context.views.networks,
+            exec_ids=[exec_.exec_id for exec_ in execs if exec_.status is not ExecStatus.EXITED],
+            folder=context.ports.folders.path(state.container_id),
+            etc_folder=context.ports.folders.path(context.views.containers.network_owner(state)),
+            storage_driver=context.config.storage_driver,
+            graph=context.ports.rootfs.describe(state.container_id, state.layers),
+            default_runtime=context.config.default_runtime,
+            links=self._links(state),
+            apparmor="apparmor" in context.host.security,
+            api_version=api_version,
+        )
+        return inspection | self._rows.manifest_field(state, api_version)
+
+    def _links(self, state: ContainerState) -> list[str]:
+        """Return `/db:/web/database` for each legacy link. If the linked container no longer exists, its old name is
+        used."""
+        containers = self._context.views.containers
+        others = ((containers.get(link.container_id) or link, link.alias) for link in state.links)
+        return [f"/{other.name}:/{state.name}/{alias}" for other, alias in others]
+
+    async def sizes(self, state: ContainerState) -> dict[str, int]:
+        sizes = self._context.sizes
+        written = await sizes.written(state)
+        return {"SizeRw": written, "SizeRootFs": written + await sizes.below(state)}

@@ -1,0 +1,128 @@
+"""`/images/...`: pull, import, load, save, push (IMG-01 to IMG-07, IMG-14 to IMG-16)."""
+
+from __future__ import annotations
+
+from quart import Blueprint, Response
+
+from engine.aggregates.values.image.platform import Platform
+from engine.api.context import ApiContext
+from engine.api.http.request import request
+from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
+from engine.api.operations.image_platforms import decode_platform, platform_of
+from engine.api.params import Query, cause_of, forgiven_credentials
+from engine.errors import PortError, Reason, Rejected
+from engine.gocompat import regexp
+from engine.planning.image.references import pull_reference, push_reference, tag_reference
+from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
+from engine.printable import without_url_secrets
+
+TAR = "application/x-tar"
+_ESCAPED_HOST = regexp.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
+"""A URL with escaped ASCII in its host, which was probably a path. Source: Go's net/url."""
+NO_CREDENTIALS = "no basic auth credentials"
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("image_transfers", __name__)
+
+    @routes.post("/images/create")
+    async def create() -> Response:
+        query = Query.of(request)
+        wanted = platform_of(context, query.text("platform")) if request.api_version >= (1, 32) else None
+        if query.text("fromImage"):
+            return await _pull(context, query, wanted)
+        return await _import(context, query, wanted)
+
+    @routes.post("/images/load")
+    async def load() -> Response:
+        cause, body = cause_of(request), request.body
+        wanted = LoadRequest(quiet=Query.of(request).flag("quiet", default=True), platforms=_platforms())
+
+        async def produce(emit: Emit) -> None:
+            await context.images.load(body, wanted, emit, cause)
+
+        return await progress_stream(produce, always_ok=True)
+
+    @routes.get("/images/get")
+    async def save_many() -> Response:
+        names = Query.of(request).all("names")
+        return await eager_raw_response(context.images.save(names, cause_of(request), _platforms()), TAR)
+
+    @routes.get("/images/<path:name>/get")
+    async def save(name: str) -> Response:
+        return await eager_raw_response(context.images.save((name,), cause_of(request), _platforms()), TAR)
+
+    @routes.post("/images/<path:name>/push")
+    async def push(name: str) -> Response:
+        query = Query.of(request)
+        reference = push_reference(name, query.text("tag"))
+        asked = query.text("platform") if request.api_version >= (1, 46) else ""
+        platform = decode_platform(asked) if asked else None
+        wanted = PushRequest(reference=reference, platform=platform, credentials=forgiven_credentials(request))
+        cause = cause_of(request)
+
+        async def produce(emit: Emit) -> None:
+            await context.images.push(wanted, emit, cause)
+
+        return await progress_stream(produce)
+
+    return routes
+
+
+async def _pull(context: ApiContext, query: Query, platform: Platform | None) -> Response:
+    reference, all_tags = pull_reference(query.text("fromImage"), query.text("tag"))
+    if reference.familiar_name == "scratch":
+        raise Rejected(Reason.FORBIDDEN, "'scratch' is a reserved name")
+    wanted = PullRequest(
+        reference=reference, platform=platform, credentials=forgiven_credentials(request), all_tags=all_tags
+    )
+    cause = cause_of(request)
+
+    async def produce(emit: Emit) -> None:
+        try:
+            await context.images.pull(wanted, emit, cause)
+        except PortError as error:
+            if NO_CREDENTIALS not in error.message:
+                raise
+            # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
+            raise PortError(error.operation, error.message) from error
+
+    return await progress_stream(produce)
+
+
+async def _import(context: ApiContext, query: Query, platform: Platform | None) -> Response:
+    source = query.text("fromSrc")
+    reference = tag_reference(query.text("repo"), query.text("tag"))
+    body, cause = request.body, cause_of(request)
+    url = source if "://" in source else f"http://{source}"
+    if escaped := _ESCAPED_HOST.match(url):
+        raise Rejected(Reason.INVALID, f'parse "{url}": invalid URL escape "{escaped[1]}"')
+    wanted = ImportRequest(
+        platform=platform or context.images.host_platform,
+        reference=reference,
+        message=query.text("message") or f"Imported from {_shown_source(source)}",
+        changes=tuple(query.all("changes")),
+        url="" if source == "-" else url,
+    )
+
+    async def produce(emit: Emit) -> None:
+        await emit({"status": await context.images.import_image(body, wanted, emit, cause)})
+
+    return await progress_stream(produce)
+
+
+def _shown_source(source: str) -> str:
+    """Hide the secrets of a URL, whose scheme is optional. The comment is pushed with the image."""
+    return without_url_secrets(source) if "://" in source else without_url_secrets(f"://{source}").removeprefix("://")
+
+
+def _platforms() -> tuple[Platform, ...]:
+    """Return the requested platforms of an archive. Raises Rejected(INVALID)."""
+    version = request.api_version
+    asked = Query.of(request).all("platform") if version >= (1, 48) else ()
+    if len(asked) > 1 and version < (1, 52):
+        raise Rejected(
+            Reason.INVALID,
+            "multiple platform parameters are not supported in this API version; use API version 1.52 or later",
+        )
+    return tuple(decode_platform(text) for text in asked if text)

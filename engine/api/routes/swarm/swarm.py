@@ -1,0 +1,147 @@
+"""`/swarm/...`: this node's cluster: init, join, leave, inspect, update, unlock (SWM-01 to SWM-07)."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+from quart import Blueprint, Response, after_this_request
+from quart.typing import ResponseTypes
+
+from engine.api.context import ApiContext, Swarm, SwarmManager
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import request
+from engine.api.http.responses import empty, json_response
+from engine.api.params import Query, cause_of
+from engine.api.serializers import swarm as shapes
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.planning.swarm.membership import PREPARING, Rotations
+
+STALE = '110 - "no majority of managers has confirmed this state"'
+"""The header `Warning` of such a response (RFC 7234, 5.5.1)."""
+_TRUE, _FALSE = frozenset("1 t T TRUE true True".split()), frozenset("0 f F FALSE false False".split())
+
+Entering = TypeVar("Entering", shapes.InitBody, shapes.JoinBody)
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("swarm", __name__)
+
+    @routes.get("/swarm")
+    async def inspect() -> Response:
+        manager = await current(context)
+        state = manager.cluster
+        assert state.worker_token is not None
+        assert state.manager_token is not None
+        tokens = {
+            "Worker": manager.open(state.worker_token).decode(),
+            "Manager": manager.open(state.manager_token).decode(),
+        }
+        return json_response({**shapes.cluster(state), "JoinTokens": tokens})
+
+    @routes.post("/swarm/init")
+    async def init() -> Response:
+        body = _for_this_node(context, await decode_body(request, shapes.InitBody))
+        return json_response(await _init(swarm_of(context), body))
+
+    @routes.post("/swarm/join")
+    async def join() -> Response:
+        body = _for_this_node(context, await decode_body(request, shapes.JoinBody))
+        await swarm_of(context).join(shapes.join_request(body), cause_of(request))
+        return empty(200)
+
+    @routes.post("/swarm/leave")
+    async def leave() -> Response:
+        await swarm_of(context).leave(force=Query.of(request).flag("force"), cause=cause_of(request))
+        return empty(200)
+
+    @routes.post("/swarm/update")
+    async def update() -> Response:
+        body = await decode_body(request, shapes.SpecBody)
+        query = Query.of(request)
+        rotations = Rotations(
+            worker_token=_flag(query, "rotateWorkerToken"),
+            manager_token=_flag(query, "rotateManagerToken"),
+            unlock_key=_flag(query, "rotateManagerUnlockKey"),
+        )
+        version = version_of(query, "swarm")
+        spec = shapes.cluster_spec(body, shapes.UNSAID)
+        await (await current(context)).settings.update(version, spec, body.signing_root, rotations, cause_of(request))
+        return empty(200)
+
+    @routes.get("/swarm/unlockkey")
+    async def unlock_key() -> Response:
+        manager = await current(context)
+        return json_response({"UnlockKey": manager.settings.unlock_key()})
+
+    @routes.post("/swarm/unlock")
+    async def unlock() -> Response:
+        body = await decode_body(request, shapes.UnlockBody)
+        await swarm_of(context).unlock(body.unlock_key)
+        return empty(200)
+
+    return routes
+
+
+async def _init(swarm: Swarm, body: shapes.InitBody) -> str:
+    """Return the node's id. A manager that goes on alone then applies the request's settings like an update."""
+    goes_on = swarm.status.is_manager or bool(swarm.status.error)  # Without a swarm, that is a copied log.
+    cause = cause_of(request)
+    node_id = await swarm.init(shapes.init_request(body), cause)
+    if goes_on:
+        state, root = swarm.manager.cluster, body.spec.signing_root
+        spec = shapes.merged_spec(body, state.spec)
+        if spec != state.spec or root.certificate or root.key:
+            await swarm.manager.settings.update(state.version, spec, root, Rotations(), cause)
+    return node_id
+
+
+def swarm_of(context: ApiContext) -> Swarm:
+    """Raises Rejected if the engine is read-only."""
+    if context.swarm is None:
+        raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it takes no part in a swarm")
+    return context.swarm
+
+
+async def current(context: ApiContext) -> SwarmManager:
+    """Return this node's manager, with up-to-date read models; without a majority, the response says that they may be
+    old. Raises Rejected if this node is not a manager, or if the swarm goes on without it."""
+    manager = swarm_of(context).manager
+    if not await manager.refresh_for_client():
+        if manager.views.nodes.get(manager.node_id) is None:  # empty lists would be wrong, and not only old
+            raise Rejected(Reason.UNAVAILABLE, PREPARING)
+        if manager.exclusion:
+            raise Rejected(Reason.UNAVAILABLE, manager.exclusion)
+        after_this_request(_mark_stale)
+    return manager
+
+
+async def _mark_stale(response: ResponseTypes) -> ResponseTypes:
+    response.headers["Warning"] = STALE
+    return response
+
+
+def version_of(query: Query, kind: str) -> int:
+    """The version that the update is based on. Raises Rejected with Docker's message."""
+    text = query.text("version")
+    if not regexp.fullmatch(r"[0-9]{1,19}", text):
+        words = f"invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": invalid syntax"
+        raise Rejected(Reason.INVALID, words)
+    return int(text)
+
+
+def _flag(query: Query, name: str) -> bool:
+    text = query.text(name)
+    if text in _TRUE:
+        return True
+    if text and text not in _FALSE:
+        raise Rejected(Reason.INVALID, f"invalid value for {name}: {text}")
+    return False
+
+
+def _for_this_node(context: ApiContext, body: Entering) -> Entering:
+    """Complete a request to enter a swarm. Raises Rejected if this engine cannot."""
+    if context.config.rootless:
+        raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine cannot be part of a swarm: its tunnels need root")
+    return replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)

@@ -1,0 +1,182 @@
+"""`GET /system/df`: disk usage of images, containers, volumes and the build cache (SYS-17).
+
+The sizes of layers come from the log; which images and containers share them is computed from the read models.
+Read-write layers and volumes are measured (engine/api/operations/disk_usage.py).
+Source: moby router/system/system_routes.go, daemon/disk_usage.go.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from quart import Blueprint, Response
+
+from engine.aggregates.image.image import ImageStatus
+from engine.api.context import ApiContext
+from engine.api.http.request import request
+from engine.api.http.responses import json_response
+from engine.api.http.versions import ApiVersion
+from engine.api.params import Query
+from engine.api.serializers import containers as container_shapes
+from engine.api.serializers import images as image_shapes
+from engine.api.serializers import volumes as volume_shapes
+from engine.api.serializers.container_filters import image_name
+from engine.api.serializers.times import rfc3339_nano
+from engine.errors import Reason, Rejected
+from engine.planning.builder.cache_policy import Record
+
+TYPES = ("container", "image", "volume", "build-cache")
+TRUE, FALSE = frozenset({"1", "t", "T", "true", "TRUE", "True"}), frozenset({"0", "f", "F", "false", "FALSE", "False"})
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("disk_usage", __name__)
+    usage = DiskUsage(context)
+
+    @routes.get("/system/df")
+    async def disk_usage() -> Response:
+        query, version = Query.of(request), request.api_version
+        wanted = query.all("type") if version >= (1, 42) and "type" in query else TYPES
+        for kind in wanted:
+            if kind not in TYPES:
+                raise Rejected(Reason.INVALID, f"unknown object type: {kind}")
+        legacy, verbose = _detail(query, version)
+        shape: dict[str, Any] = {}
+        if "image" in wanted:
+            shape |= await usage.images(version, legacy=legacy, verbose=verbose)
+        if "container" in wanted:
+            shape |= await usage.containers(version, legacy=legacy, verbose=verbose)
+        if "volume" in wanted:
+            shape |= await usage.volumes(legacy=legacy, verbose=verbose)
+        if "build-cache" in wanted:
+            shape |= await usage.build_cache(legacy=legacy, verbose=verbose)
+        if version < (1, 52):
+            shape = {key: value for key, value in shape.items() if not key.endswith("Usage")}
+            if version < (1, 42):
+                shape["BuilderSize"] = sum(record["Size"] for record in shape.get("BuildCache", ()))
+        return json_response(shape)
+
+    return routes
+
+
+def _detail(query: Query, version: ApiVersion) -> tuple[bool, bool]:
+    """Return (legacy fields, items). Since API 1.52, a client that sends `verbose` understands the new objects."""
+    said = query.text("verbose")
+    if version < (1, 52) or not said:
+        return True, True
+    if said not in TRUE | FALSE:
+        raise Rejected(Reason.INVALID, f"invalid value for verbose: {said}")
+    return False, said in TRUE
+
+
+class DiskUsage:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+
+    async def images(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
+        """A layer counts once, even if several images have it or only containers still use it. Layers that no container
+        uses are reclaimable."""
+        views = self._context.views
+        states = [state for state in views.images if state.status is ImageStatus.READY]
+        uses = image_shapes.layer_uses(states)
+        sizes = {layer.chain_id: layer.size for state in states for layer in state.layers}
+        held = {each for state in views.containers for each in state.layers}
+        held |= {each for state in views.containers for point in state.mounts for each in point.layers}
+        sizes |= await self._context.sizes.layers(sorted(held - sizes.keys()))
+        users = {state.image_id: len(views.containers.using_image(state.image_id)) for state in states}
+        items = [
+            image_shapes.summary(
+                state, image_shapes.ListFacts(containers=users[state.image_id], shared=uses), max(version, (1, 51))
+            )
+            | ({"VirtualSize": state.size} if version < image_shapes.ONE_SIZE_SINCE else {})
+            for state in states
+        ]
+        total = sum(sizes.values())
+        usage = {
+            "ActiveCount": sum(1 for count in users.values() if count),
+            "TotalCount": len(states),
+            "Reclaimable": sum(size for chain_id, size in sizes.items() if chain_id not in held),
+            "TotalSize": total,
+        }
+        return _section("ImageUsage", usage, "Images", items, legacy=legacy, verbose=verbose) | (
+            {"LayersSize": total} if legacy else {}
+        )
+
+    async def containers(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
+        views, sizes = self._context.views, self._context.sizes
+        measured = await sizes.containers()
+        items = []
+        for state, size in measured:
+            row = container_shapes.summary(
+                state,
+                now_ns=self._context.clock.now_ns(),
+                image_name=image_name(state, views.images),
+                networks=views.networks,
+                api_version=version,
+                link_names=views.containers.link_names(state.container_id),
+            )
+            measured_sizes = {"SizeRw": size, "SizeRootFs": size + await sizes.below(state)}
+            items.append(row | {name: value for name, value in measured_sizes.items() if value})
+        total = sum(size for _, size in measured)
+        usage = {
+            "ActiveCount": sum(container_shapes.counts_as_running(state) for state, _ in measured),
+            "TotalCount": len(measured),
+            "Reclaimable": sum(size for state, size in measured if not container_shapes.counts_as_running(state)),
+            "TotalSize": total,
+        }
+        return _section("ContainerUsage", usage, "Containers", items, legacy=legacy, verbose=verbose)
+
+    async def volumes(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
+        measured = await self._context.sizes.volumes()
+        root, decrypt = self._context.config.data_root, self._context.vault.open_if_possible
+        items = [
+            volume_shapes.volume(state.opened(decrypt), volume_shapes.mountpoint(root, state.name), size)
+            for state, size in measured
+        ]
+        usage = {
+            "ActiveCount": sum(bool(state.references) for state, _ in measured),
+            "TotalCount": len(measured),
+            "Reclaimable": sum(max(size, 0) for state, size in measured if not state.references),
+            "TotalSize": sum(max(size, 0) for _, size in measured),
+        }
+        return _section("VolumeUsage", usage, "Volumes", items, legacy=legacy, verbose=verbose)
+
+    async def build_cache(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
+        """The build cache. Results that an image also uses are not reclaimable."""
+        builds = self._context.builds
+        records = await (await builds.service()).cached() if builds is not None and await builds.has_cache() else ()
+        usage = {
+            "ActiveCount": sum(record.in_use for record in records),
+            "TotalCount": len(records),
+            "Reclaimable": sum(record.size for record in records if not (record.in_use or record.shared)),
+            "TotalSize": sum(record.size for record in records),
+        }
+        items = [_cache_record(record) for record in records]
+        return _section("BuildCacheUsage", usage, "BuildCache", items, legacy=legacy, verbose=verbose)
+
+
+def _cache_record(record: Record) -> dict[str, Any]:
+    return {
+        "ID": record.id,
+        "Parents": list(record.parents) or None,
+        "Type": record.kind,
+        "Description": record.description,
+        "InUse": record.in_use,
+        "Shared": record.shared,
+        "Size": record.size,
+        "CreatedAt": rfc3339_nano(record.created_at),
+        "LastUsedAt": rfc3339_nano(record.used_at) if record.used_at else None,
+        "UsageCount": record.uses,
+    }
+
+
+def _section(
+    name: str, usage: dict[str, int], legacy_name: str, items: list[dict[str, Any]], *, legacy: bool, verbose: bool
+) -> dict[str, Any]:
+    """One kind of object, in the new form and, if requested, also under its old name."""
+    shape: dict[str, Any] = {name: {key: value for key, value in usage.items() if value}}
+    if legacy:
+        shape[legacy_name] = items
+    elif verbose and items:
+        shape[name]["Items"] = items
+    return shape

@@ -1,0 +1,235 @@
+"""`/events`: past and future messages of the feed, filtered. Messages that come together are sent in one write.
+
+Extensions for clients that must not miss a message: `after=CURSOR` (or the header `Last-Event-ID`) continues after a
+message, and each message then has its `cursor`. `Accept: text/event-stream` selects server-sent events.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Any, TypeVar, cast
+
+import msgspec
+import trio
+from quart import Blueprint, Response
+
+from engine.aggregates.catalog import CURSOR
+from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
+from engine.api.context import ApiContext
+from engine.api.filters import Filters
+from engine.api.http.request import EngineRequest, current_request
+from engine.api.http.responses import JSON, empty, json_response
+from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
+from engine.api.http.versions import ApiVersion
+from engine.api.params import Query, cause_of
+from engine.api.serializers import events as shapes
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.projections.events.feed import Feed
+from engine.projections.events.messages import FeedMessage
+
+T = TypeVar("T")
+NEGOTIATED_SINCE = (1, 52)
+DOCUMENTS_KEPT, PAGES_KEPT = 4096, 16
+"""A page has up to 512 messages."""
+
+
+class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """Times in UTC ns, both inclusive, None if not given. after: the cursor after which to continue, None if not
+    given."""
+
+    since_ns: int | None
+    until_ns: int | None
+    after: int | None
+    filters: Filters
+    api_version: ApiVersion
+
+    @property
+    def wants_past(self) -> bool:
+        """As in moby, past messages are sent only if one of the times is given."""
+        return self.after is None and (self.since_ns is not None or self.until_ns is not None)
+
+    def wants(self, message: FeedMessage) -> bool:
+        """Whether the response includes the message."""
+        in_time = self.until_ns is None or message.time_ns <= self.until_ns
+        return in_time and shapes.wanted(message, self.filters, self.api_version)
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("events", __name__)
+    written = Written()
+
+    @routes.get("/events")
+    async def events() -> Response:
+        feed: Feed = context.views.events
+        request = current_request()
+        now_ns = context.clock.now_ns()
+        name = Query.of(request).text("cursor")
+        wanted = parse(request, now_ns, context.application.state(CURSOR, name).existing().after if name else None)
+        cursor = _reached(feed, wanted.after)
+        kind = EVENT_STREAM if EVENT_STREAM in request.headers.get("Accept", "") else content_type(request)
+        render = RENDERED.get(kind, line)
+        return Response(stream_messages(feed, wanted, now_ns, cursor, partial(written, render)), content_type=kind)
+
+    @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
+    async def named_cursor(name: str) -> Response:
+        request, log = current_request(), context.application
+        if name.startswith(OF_WEBHOOK) and request.method in ("PUT", "DELETE"):
+            raise Rejected(Reason.FORBIDDEN, f"the cursor {name} belongs to a webhook")
+        if request.method == "DELETE":
+            await log.execute(RemoveCursor(name=name), cause=cause_of(request))
+            return empty(204)
+        if request.method == "PUT":
+            after = _reached(context.views.events, cursor_of(Query.of(request).text("after")))
+            await log.execute(MoveCursor(name=name, after=after), cause=cause_of(request))
+        return json_response({"Name": name, "After": log.state(CURSOR, name).existing().after})
+
+    return routes
+
+
+def _reached(feed: Feed, after: int | None) -> int:
+    """Return a cursor, by default the newest. Raises Rejected for one in the future."""
+    if after is not None and after > feed.cursor:
+        raise Rejected(Reason.INVALID, f"no message has the cursor {after} yet: the newest is {feed.cursor}")
+    return feed.cursor if after is None else after
+
+
+def parse(request: EngineRequest, now_ns: int, kept: int | None = None) -> EventsQuery:
+    """kept: where the client's named cursor stands."""
+    query = Query.of(request)
+    since_ns, until_ns = query.moment("since", now_ns=now_ns), query.moment("until", now_ns=now_ns)
+    if until_ns is not None and until_ns < (since_ns or 0):
+        raise Rejected(
+            Reason.INVALID,
+            f"`since` time ({query.text('since')}) cannot be after `until` time ({query.text('until')})",
+        )
+    after = cursor_of(query.text("after") or request.headers.get("Last-Event-ID", ""))
+    after = kept if after is None else after
+    if after is not None and since_ns is not None:
+        raise Rejected(Reason.INVALID, "`since` and a cursor to go on behind exclude each other")
+    return EventsQuery(
+        since_ns=since_ns,
+        until_ns=until_ns,
+        after=after,
+        filters=query.filters(),
+        api_version=request.api_version,
+    )
+
+
+def cursor_of(text: str) -> int | None:
+    """Return None if there is none. Raises Rejected for an invalid cursor."""
+    if not text:
+        return None
+    if not regexp.fullmatch(r"[0-9]{1,19}", text):
+        raise Rejected(Reason.INVALID, f"invalid cursor {text!r}: a message's number is wanted")
+    return int(text)
+
+
+def content_type(request: EngineRequest) -> str:
+    """Return JSON before 1.52; later the client's choice of json lines, ndjson and json-seq."""
+    if request.api_version < NEGOTIATED_SINCE:
+        return JSON
+    offered = (JSON_LINES, NDJSON, JSON_SEQUENCE)
+    return request.accept_mimetypes.best_match(offered, JSON_LINES) or JSON_LINES
+
+
+Render = Callable[[int, bytes], bytes]
+"""Formats a message from its cursor and its JSON."""
+
+
+def line(_cursor: int, document: bytes) -> bytes:
+    return document + b"\n"
+
+
+def record(_cursor: int, document: bytes) -> bytes:
+    """Source: RFC 7464."""
+    return RECORD_SEPARATOR + document + b"\n"
+
+
+def server_sent(cursor: int, document: bytes) -> bytes:
+    """Source: the WHATWG HTML standard, 9.2."""
+    return b"id: %d\ndata: %b\n\n" % (cursor, document)
+
+
+RENDERED: Mapping[str, Render] = {JSON_SEQUENCE: record, EVENT_STREAM: server_sent}
+"""By content type; all others send lines."""
+
+Page = tuple[bytes, ...]
+"""Consecutive messages in the form in which they are sent."""
+
+
+class Written:
+    """Caches messages as bytes: each is encoded once for all clients, and clients without filters share whole pages."""
+
+    def __init__(self) -> None:
+        self._encode = msgspec.json.Encoder().encode
+        self._documents: dict[object, bytes] = {}
+        self._pages: dict[object, Page] = {}
+
+    def __call__(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
+        """Return those of some consecutive messages (at least one) that the response includes."""
+        if len(messages) == 1 or query.filters.values or query.until_ns is not None:
+            return self._page(render, messages, query)
+        key = (messages[0].cursor, messages[-1].cursor, render, query.api_version, query.after is None)
+        page = self._pages.get(key)
+        if page is None:
+            page = _kept(self._pages, PAGES_KEPT, key, self._page(render, messages, query))
+        return page
+
+    def _page(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
+        return tuple(
+            [render(message.cursor, self._document(message, query)) for message in messages if query.wants(message)]
+        )
+
+    def _document(self, message: FeedMessage, query: EventsQuery) -> bytes:
+        key = (message.cursor, query.api_version < NEGOTIATED_SINCE, query.after is None)
+        found = self._documents.get(key)
+        if found is None:
+            found = _kept(self._documents, DOCUMENTS_KEPT, key, self._encode(shape(message, query)))
+        return found
+
+
+def _kept(cache: dict[object, T], most: int, key: object, value: T) -> T:
+    if len(cache) >= most:
+        cache.clear()
+    cache[key] = value
+    return value
+
+
+async def stream_messages(
+    feed: Feed,
+    query: EventsQuery,
+    now_ns: int,
+    cursor: int,
+    written: Callable[[Sequence[FeedMessage], EventsQuery], Page],
+) -> AsyncGenerator[bytes, None]:
+    """Yield the messages of a response: requested past ones, then those after `cursor`, until `until`."""
+    if query.wants_past:
+        async with aclosing(cast(Any, feed.past(since_ns=query.since_ns or 0))) as past:
+            async for message in past:
+                cursor = max(cursor, message.cursor)
+                for document in written([message], query):
+                    yield document
+    deadline = math.inf if query.until_ns is None else trio.current_time() + (query.until_ns - now_ns) / 1e9
+    while messages := await _next_before(feed, cursor, deadline):
+        cursor = messages[-1].cursor
+        for document in written(messages, query):
+            yield document
+
+
+def shape(message: FeedMessage, query: EventsQuery) -> dict[str, Any]:
+    document = shapes.message(message, query.api_version)
+    return document if query.after is None else {**document, "cursor": message.cursor}
+
+
+async def _next_before(feed: Feed, cursor: int, deadline: float) -> list[FeedMessage]:
+    """Return the next messages, or nothing after the deadline. The cancel scope ends before anything is yielded,
+    because a generator must not yield inside one."""
+    if deadline == math.inf:
+        return await feed.next_messages(cursor)
+    with trio.move_on_at(deadline):
+        return await feed.next_messages(cursor)
+    return []

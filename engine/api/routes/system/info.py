@@ -1,0 +1,103 @@
+"""`/_ping`, `/version`, `/info`: the engine itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+from quart import Blueprint, Response
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.api.context import ApiContext
+from engine.api.http import versions
+from engine.api.http.request import current_request
+from engine.api.http.responses import json_response
+from engine.api.serializers import swarm as swarm_shapes
+from engine.api.serializers import system as shapes
+from engine.drivers.interfaces.plugins import LOG, NETWORK, VOLUME
+from engine.errors import Rejected
+from engine.oci import cdi
+from engine.planning.swarm.membership import SwarmStatus
+
+NO_CACHE = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
+PING_HEADERS = {**versions.COMMON_HEADERS, **NO_CACHE}
+
+
+def blueprint(context: ApiContext) -> Blueprint:
+    routes = Blueprint("system", __name__)
+    experimental = context.config.experimental
+    fixed = {**PING_HEADERS, "Docker-Experimental": str(experimental).lower()}
+
+    def swarm_header() -> str:
+        return swarm_shapes.ping_header(context.swarm.status if context.swarm is not None else SwarmStatus())
+
+    @routes.get("/_ping")  # clients send HEAD first
+    async def ping() -> Response:
+        builder = "2" if context.config.features.get("buildkit", True) else "1"  # BLD-19
+        response = Response(b"OK", content_type="text/plain; charset=utf-8")
+        response.headers.extend({**fixed, "Builder-Version": builder, "Swarm": swarm_header()})
+        return response
+
+    @routes.get("/version")
+    async def version() -> Response:
+        facts = context.host.facts()
+        return json_response(shapes.version(facts, context.config.min_api_version, experimental=experimental))
+
+    @routes.get("/info")
+    async def info() -> Response:
+        swarm = await swarm_info(context)
+        specifications, invalid = await context.ports.devices.specifications(context.config.cdi_spec_dirs)
+        facts = shapes.InfoFacts(
+            runtime_features=await _runtime_features(context),
+            host=context.host.facts(),
+            config=context.config,
+            engine_id=context.engine_id,
+            now_ns=context.clock.now_ns(),
+            containers=count_containers(context.views.containers),
+            images=len(context.views.images),
+            file_system=context.host.file_system(context.config.data_root),
+            tasks=trio.lowlevel.current_statistics().tasks_living,
+            listeners=context.views.events.listeners,
+            log_drivers=tuple(sorted({*context.facts.log_drivers, *context.ports.plugins.active(LOG)})),
+            volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.ports.plugins.active(VOLUME)})),
+            network_drivers=tuple(sorted({*context.ports.networks.drivers, *context.ports.plugins.active(NETWORK)})),
+            init_path=context.init_path,
+            selinux=context.facts.selinux is not None,
+            problems=(*(condition.sentence for condition in context.conditions()), *invalid),
+            devices=tuple(cdi.by_name(specifications)),
+            swarm=swarm,
+        )
+        return json_response(shapes.info(facts, current_request().api_version))
+
+    return routes
+
+
+async def swarm_info(context: ApiContext) -> Mapping[str, Any]:
+    """`Info.Swarm`. What keeps a manager from answering stands in it: `/info` itself always answers."""
+    status = context.swarm.status if context.swarm is not None else SwarmStatus()
+    if context.swarm is None or not status.manages:
+        return swarm_shapes.local_info(status, None, ())
+    try:
+        manager = context.swarm.manager
+        await manager.refresh()
+        return swarm_shapes.local_info(status, manager.cluster, tuple(manager.views.nodes))
+    except Rejected as error:
+        return swarm_shapes.local_info(replace(status, error=error.message), None, ())
+
+
+def count_containers(containers: Iterable[ContainerState]) -> tuple[int, int, int]:
+    """Return the number of running, paused and stopped containers. As in Docker, all others count as stopped."""
+    paused = sum(1 for state in containers if state.status is Status.PAUSED)
+    alive = sum(1 for state in containers if state.alive)
+    return alive - paused, paused, sum(1 for _ in containers) - alive
+
+
+async def _runtime_features(context: ApiContext) -> dict[str, str]:
+    if current_request().api_version < (1, 44):
+        return {}
+    commands = {name: (runtime.path, *runtime.runtime_args) for name, runtime in context.config.runtimes.items()}
+    commands = {"native": ("native",), **commands}
+    return {name: await context.host.runtime_features(command) for name, command in commands.items()}

@@ -1,0 +1,176 @@
+"""`docker ps --filter`: selects containers (CTR-21).
+
+Unknown keys are refused. A name is a regular expression; health and status must match exactly. Source: moby
+daemon/list.go.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.swarm.cluster import TASK_LABEL
+from engine.api.filters import Filters
+from engine.api.serializers.containers import ports_rows, status_of
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+ACCEPTED = frozenset(
+    [
+        "ancestor",
+        "before",
+        "exited",
+        "expose",
+        "health",
+        "id",
+        "is-task",
+        "isolation",
+        "label",
+        "name",
+        "network",
+        "publish",
+        "since",
+        "status",
+        "volume",
+    ]
+)
+STATUSES = ("created", "running", "paused", "restarting", "removing", "exited", "dead")
+PORT_MAX = 65535
+_PORT = regexp.compile(r"[0-9]{1,5}")
+HEALTHS = ("none", "starting", "healthy", "unhealthy")
+
+
+class ContainerFilter:
+    """A filter over the current projections. Raises Rejected(INVALID) for unknown keys and values."""
+
+    def __init__(self, filters: Filters, views: Any) -> None:
+        self._filters = filters.validate(ACCEPTED)
+        self._views = views
+        for key, what, allowed in (("status", "state", STATUSES), ("health", "health", HEALTHS)):
+            for value in filters.get(key):
+                if value not in allowed:
+                    words = f"invalid value for {what} ({value}): must be one of {', '.join(allowed)}"
+                    raise Rejected(Reason.INVALID, f"invalid filter '{key}={value}': {words}")
+        self._is_task = filters.boolean("is-task", default=False)
+        self._published, self._exposed = self._ports("publish"), self._ports("expose")
+        self._exited = tuple(self._number(value) for value in filters.get("exited"))
+        self._before = self._moment("before")
+        self._since = self._moment("since")
+        self._ancestors = self._images()
+
+    @property
+    def names_states(self) -> bool:
+        """Whether the filter includes stopped containers without `--all`: `status` does, `exited` does not."""
+        return "status" in self._filters
+
+    @property
+    def empty(self) -> bool:
+        """Whether it accepts all containers."""
+        return not self._filters.values
+
+    def accepts(self, state: ContainerState) -> bool:
+        if self.empty:
+            return True
+        filters = self._filters
+        return (
+            ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
+            and filters.labels("label", state.config.labels)
+            and self._named(state)
+            and filters.prefix("id", state.container_id)
+            and filters.exact("status", status_of(state))
+            and filters.exact("health", state.health.status.value)
+            and filters.exact("isolation", state.host.isolation or "default")
+            and (not self._exited or (self._has_exited(state) and state.exit_code in self._exited))
+            and (self._before is None or state.created_at < self._before)
+            and (self._since is None or state.created_at > self._since)
+            and (self._ancestors is None or state.image_id in self._ancestors)
+            and self._on_network(state)
+            and self._has_volume(state)
+            and self._has_ports(state)
+        )
+
+    @staticmethod
+    def _has_exited(state: ContainerState) -> bool:
+        return not state.alive and state.has_been_started and status_of(state) != "restarting"
+
+    def _named(self, state: ContainerState) -> bool:
+        names = (state.name, *self._views.containers.link_names(state.container_id))
+        return any(self._filters.match_name(f"/{name}") or self._filters.match_name(name) for name in names)
+
+    def _has_volume(self, state: ContainerState) -> bool:
+        wanted = self._filters.get("volume")
+        return not wanted or any(
+            value in (point.name, point.source, point.destination) for value in wanted for point in state.mounts
+        )
+
+    def _has_ports(self, state: ContainerState) -> bool:
+        """Whether the container has one of the published ports (filter `publish`) or of the container ports (`expose`),
+        and runs."""
+        if not self._published and not self._exposed:
+            return True
+        return any(
+            self._published.get(row["Type"], 0) >> row.get("PublicPort", 0) & 1
+            or self._exposed.get(row["Type"], 0) >> row["PrivatePort"] & 1
+            for row in ports_rows(state)
+        )
+
+    def _ports(self, key: str) -> dict[str, int]:
+        """Return the wanted ports of each protocol as the bits of a number, which has 8 kB at most."""
+        wanted: dict[str, int] = {}
+        for value in self._filters.get(key):
+            protocol, first, last = _port_range(key, value)
+            wanted[protocol] = wanted.get(protocol, 0) | (2 << last) - (1 << first)
+        return wanted
+
+    def _number(self, value: str) -> int:
+        if not regexp.fullmatch(r"[+-]?[0-9]{1,18}", value):
+            words = f'strconv.Atoi: parsing "{value}": invalid syntax'
+            raise Rejected(Reason.INVALID, f"invalid filter 'exited={value}': {words}")
+        return int(value)
+
+    def _moment(self, key: str) -> int | None:
+        values = self._filters.get(key)
+        created: int | None = self._views.containers.find(values[0]).created_at if values else None
+        return created
+
+    def _images(self) -> frozenset[str] | None:
+        wanted = self._filters.get("ancestor")
+        if not wanted:
+            return None
+        found = {image.image_id for value in wanted if (image := self._views.images.lookup(value)) is not None}
+        grown = True
+        while grown:  # images that were committed from one of them descend from it too
+            children = {image.image_id for image in self._views.images if image.parent in found}
+            grown = not children <= found
+            found |= children
+        return frozenset(found)
+
+    def _on_network(self, state: ContainerState) -> bool:
+        """Match a network's name, or a prefix of its id if the container has joined it. Source: moby daemon/list.go."""
+        wanted = self._filters.get("network")
+        return not wanted or any(
+            attachment.name == value or attachment.network_id.startswith(value)
+            for attachment in state.networks
+            for value in wanted
+        )
+
+
+def _port_range(key: str, value: str) -> tuple[str, int, int]:
+    """Return protocol, first and last port of `80`, `80/tcp` or `8000-8010/udp`."""
+    numbers, _, protocol = value.partition("/")
+    first, _, last = numbers.partition("-")
+    if ":" in numbers:
+        raise Rejected(Reason.INVALID, f"filter for '{key}' should not contain ':': {value}")
+    last = last or first
+    if not (_PORT.fullmatch(first) and _PORT.fullmatch(last) and int(first) <= int(last) <= PORT_MAX):
+        raise Rejected(Reason.INVALID, f"error while looking up for {key} {value}: invalid port range")
+    return protocol or "tcp", int(first), int(last)
+
+
+def image_name(state: ContainerState, images: Any) -> str:
+    """Return the IMAGE column: the name from which the container was created if it still refers to the same image, else
+    the id."""
+    named = images.lookup(state.config.image)
+    if named is not None and named.image_id == state.image_id:
+        return state.config.image
+    return state.image_id

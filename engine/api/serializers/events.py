@@ -1,0 +1,80 @@
+"""Messages of `/events` in Docker's format, and their filters.
+
+Source: moby daemon/events/filter.go; Engine API `EventMessage`; old keys for clients before 1.52 (API-33).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from engine.aggregates.values.image import reference
+from engine.api.filters import Filters
+from engine.api.http.versions import ApiVersion
+from engine.errors import Rejected
+from engine.projections.events.messages import FeedMessage
+
+BY_NAME = ("daemon", "container", "plugin", "volume", "network", "service", "node", "secret", "config")
+WITH_DETAIL = frozenset({"health_status", "exec_create", "exec_start"})
+IMAGE_CREATE_SINCE = (1, 46)
+
+
+def message(item: FeedMessage, api_version: ApiVersion) -> dict[str, Any]:
+    """Before 1.52, includes `status`, `id` and `from`, without which older CLIs crash."""
+    shape: dict[str, Any] = {}
+    if api_version < (1, 52) and item.type in ("container", "image"):
+        shape = {"status": item.action, "id": item.actor_id}
+        if item.type == "container":
+            shape["from"] = item.attributes.get("image", "")
+    return {
+        **shape,
+        "Type": item.type,
+        "Action": item.action,
+        "Actor": {"ID": item.actor_id, "Attributes": item.attributes},
+        "scope": item.scope,
+        "time": item.time_ns // 1_000_000_000,
+        "timeNano": item.time_ns,
+    }
+
+
+def wanted(item: FeedMessage, filters: Filters, api_version: ApiVersion) -> bool:
+    """Whether a message passes all filters."""
+    if item.type == "image" and item.action == "create" and api_version < IMAGE_CREATE_SINCE:
+        return False
+    if not filters.values:
+        return True
+    return (
+        _event(item, filters)
+        and filters.exact("type", item.type)
+        and filters.exact("scope", item.scope)
+        and all(_name(item, filters, key) for key in BY_NAME)
+        and _image(item, filters)
+        and filters.labels("label", item.attributes)
+    )
+
+
+def _event(item: FeedMessage, filters: Filters) -> bool:
+    """`event=health_status` matches every `health_status: ...`."""
+    if WITH_DETAIL.intersection(filters.get("event")):
+        return filters.prefix("event", item.action)
+    return filters.exact("event", item.action)
+
+
+def _name(item: FeedMessage, filters: Filters, key: str) -> bool:
+    return filters.prefix(key, item.actor_id) or filters.prefix(key, item.attributes.get("name", ""))
+
+
+def _image(item: FeedMessage, filters: Filters) -> bool:
+    """Match messages of an image, and of containers made from it, with or without the tag."""
+    if "image" not in filters:
+        return True
+    name = item.attributes.get("name" if item.type == "image" else "image", "")
+    return any(
+        filters.exact("image", text) for text in (item.actor_id, name, _without_tag(item.actor_id), _without_tag(name))
+    )
+
+
+def _without_tag(text: str) -> str:
+    try:
+        return reference.parse(text).familiar_name
+    except Rejected:
+        return text

@@ -1,0 +1,156 @@
+"""Images in Docker's format: list entries, inspect, history.
+
+Source: Engine API `ImageSummary`, `ImageInspect`, `HistoryResponseItem`; moby daemon/images (images.go,
+image_inspect.go, image_history.go), router/image/image_routes.go for differences between versions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.image.manifest import ImageConfig, layer_history
+from engine.aggregates.values.image.reference import parse
+from engine.api.http.versions import ApiVersion
+from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
+from engine.config.daemon import DaemonConfig
+
+NS = 1_000_000_000
+ONE_SIZE_SINCE = (1, 44)
+"""Before this version, VirtualSize has the same value as Size, and old CLIs use it."""
+
+
+class ListFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """Data for an entry besides the image. containers: how many use it, -1 if not requested. shared: how often all
+    images use each layer, None if sizes were not requested."""
+
+    containers: int = -1
+    shared: Counter[str] | None = None
+
+
+def familiar(references: Iterable[str]) -> list[str]:
+    return sorted(parse(reference).familiar for reference in references)
+
+
+def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[str, Any]:
+    """Return an entry of `GET /images/json`."""
+    tags, digests = familiar(state.references), familiar(state.repository_digests)
+    if version < (1, 43) and not tags and not digests:
+        tags, digests = ["<none>:<none>"], ["<none>@<none>"]
+    shape: dict[str, Any] = {
+        "Containers": facts.containers if version >= (1, 51) else -1,
+        "Created": state.created_at // NS,
+        "Id": state.image_id,
+        "Labels": dict(state.labels) or None,
+        "ParentId": state.parent,
+        "RepoDigests": digests,
+        "RepoTags": tags,
+        "SharedSize": shared_size(state, facts.shared),
+        "Size": state.size,
+    }
+    if version < ONE_SIZE_SINCE:
+        shape["VirtualSize"] = state.size
+    return shape
+
+
+def shared_size(state: ImageState, shared: Counter[str] | None) -> int:
+    """Return the bytes in layers that other images share; -1 if not requested."""
+    if shared is None:
+        return -1
+    return sum(layer.size for layer in state.layers if shared[layer.chain_id] > 1)
+
+
+def layer_uses(states: Iterable[ImageState]) -> Counter[str]:
+    return Counter(chain_id for state in states for chain_id in set(state.chain))
+
+
+def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, version: ApiVersion) -> dict[str, Any]:
+    """`GET /images/{name}/json` (IMG-09, API-31)."""
+    comment = config.history[-1].comment if config.history else ""
+    shape: dict[str, Any] = {
+        "Id": state.image_id,
+        "RepoTags": familiar(state.references),
+        "RepoDigests": familiar(state.repository_digests),
+        "Created": config.created or (ZERO_TIME if version < (1, 44) else ""),
+        "Config": container_config(config.config, version),
+        "Architecture": config.architecture,
+        "Os": config.os,
+        "Size": state.size,
+        "GraphDriver": graph_driver(state, daemon),
+        "RootFS": {"Type": "layers", "Layers": list(config.diff_ids)},
+        "Metadata": {"LastTagTime": rfc3339_nano(state.tagged_at)},
+    }
+    if config.variant:
+        shape["Variant"] = config.variant
+    if config.os_version:
+        shape["OsVersion"] = config.os_version
+    said = {"Parent": state.parent, "Comment": comment, "DockerVersion": config.docker_version, "Author": config.author}
+    shape |= said if version < (1, 52) else {key: value for key, value in said.items() if value}
+    if not shape["Created"]:
+        del shape["Created"]
+    if version < ONE_SIZE_SINCE:
+        shape["VirtualSize"] = state.size
+    if version < (1, 45):
+        shape["Container"] = ""
+        shape["ContainerConfig"] = container_config(ContainerConfig(), (1, 44))
+    return shape
+
+
+def identity(state: ImageState, repositories: Iterable[str]) -> dict[str, Any]:
+    """Return the field `Identity`, or no field for an image of unknown origin (IMG-27)."""
+    origins = {
+        "Pull": [{"Repository": repository} for repository in repositories],
+        "Build": [{"Ref": build, "CreatedAt": rfc3339_nano(at)} for build, at in sorted(state.builds)],
+    }
+    known = {kind: entries for kind, entries in origins.items() if entries}
+    return {"Identity": known} if known else {}
+
+
+def graph_driver(state: ImageState, daemon: DaemonConfig) -> dict[str, Any]:
+    """Return the paths of the layers as overlay2 reports them: the topmost as upper, the others as lowers. vfs reports
+    none."""
+    if daemon.storage_driver == "vfs":
+        return {"Name": "vfs", "Data": None}
+    paths = [f"{daemon.data_root}/layers/{chain_id.partition(':')[2]}/diff" for chain_id in reversed(state.chain)]
+    data = {"UpperDir": paths[0]} if paths else {}
+    if len(paths) > 1:
+        data["LowerDir"] = ":".join(paths[1:])
+    return {"Name": "overlay2", "Data": data or None}
+
+
+def container_config(config: ContainerConfig, version: ApiVersion) -> dict[str, Any]:
+    """Return the configuration that containers inherit. Before 1.50 with all fields of a container's configuration,
+    before 1.52 with empty ones."""
+    shape: dict[str, Any] = {}
+    if version < (1, 52):
+        shape |= {"User": "", "Env": None, "Cmd": None, "Volumes": None, "WorkingDir": "", "Entrypoint": None}
+        shape |= {"OnBuild": None, "Labels": None}
+    if version < (1, 50):
+        flags = ("AttachStdin", "AttachStdout", "AttachStderr", "Tty", "OpenStdin", "StdinOnce")
+        shape |= {"Hostname": "", "Domainname": "", "Image": "", **dict.fromkeys(flags, False)}
+    own: dict[str, Any] = msgspec.to_builtins(config)
+    return shape | own
+
+
+def history(state: ImageState, config: ImageConfig) -> list[dict[str, Any]]:
+    """`GET /images/{name}/history`, newest step first. Only the newest has an id and tags."""
+    sizes = {layer.diff_id: layer.size for layer in state.layers}
+    steps: list[dict[str, Any]] = [
+        {
+            "Comment": step.comment,
+            "Created": ImageConfig(architecture="", os="", created=step.created).created_at // NS,
+            "CreatedBy": step.created_by,
+            "Id": "<missing>",
+            "Size": sizes.get(diff_id, 0) if diff_id is not None else 0,
+            "Tags": None,
+        }
+        for step, diff_id in reversed(layer_history(config))
+    ]
+    if steps:
+        steps[0] |= {"Id": state.image_id, "Tags": familiar(state.references) or None}
+    return steps

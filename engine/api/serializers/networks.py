@@ -1,0 +1,122 @@
+"""Networks in Docker's format: request bodies, list entries and inspect.
+
+Source: Engine API `NetworkSummary`, `NetworkInspect`; moby daemon/network.go.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.network.network import NetworkState
+from engine.aggregates.values.container.config import EndpointConfig
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.aggregates.values.network.subnet import Pool
+from engine.api.http.versions import ApiVersion
+from engine.api.serializers.times import rfc3339_nano
+
+
+class ConnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    container: str = ""
+    endpoint_config: EndpointConfig | None = None
+
+
+class DisconnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    container: str = ""
+    force: bool = False
+
+
+def summary(state: NetworkState, version: ApiVersion) -> dict[str, Any]:
+    """Return an entry of `GET /networks`. It lists no containers since 1.28; the key stayed, empty, until 1.52."""
+    settings = state.settings
+    shape: dict[str, Any] = {
+        "Name": settings.name,
+        "Id": state.network_id,
+        "Created": rfc3339_nano(state.created_at),
+        "Scope": settings.scope,
+        "Driver": settings.driver,
+        "EnableIPv4": settings.enable_ipv4,
+        "EnableIPv6": settings.enable_ipv6,
+        "IPAM": ipam(state),
+        "Internal": settings.internal,
+        "Attachable": settings.attachable,
+        "Ingress": settings.ingress,
+        "ConfigFrom": {"Network": settings.config_from},
+        "ConfigOnly": settings.config_only,
+        "Options": dict(settings.options),
+        "Labels": dict(settings.labels),
+    }
+    if version < (1, 48):
+        del shape["EnableIPv4"]
+    if version < (1, 52):
+        shape["Containers"] = {}
+    return shape
+
+
+def inspect(
+    state: NetworkState, names: Mapping[str, str], version: ApiVersion, elsewhere: Iterable[str] = ()
+) -> dict[str, Any]:
+    """`GET /networks/{id}`. names: container id -> name, for containers with an endpoint. elsewhere: the addresses
+    that a swarm has allocated."""
+    containers = {owner: attachment(held, names.get(owner, "")) for owner, held in state.endpoints.items()}
+    shape = {**summary(state, version), "Containers": containers}
+    if version >= (1, 52):
+        held = {address for each in state.endpoints.values() for address in (each.ipv4_address, each.ipv6_address)}
+        held = held.union(elsewhere) - {""}
+        shape["Status"] = {"IPAM": {"Subnets": {pool.subnet: usage(pool, held) for pool in _allocated(state)}}}
+    return shape
+
+
+def _allocated(state: NetworkState) -> tuple[Pool, ...]:
+    return () if state.settings.config_only else state.settings.pools
+
+
+def ipam(state: NetworkState) -> dict[str, Any]:
+    settings = state.settings
+    options = None if settings.ipam_options is None else dict(settings.ipam_options)
+    config = [ipam_config(pool) for pool in settings.pools]
+    return {"Driver": settings.ipam_driver, "Options": options, "Config": config or None}
+
+
+def ipam_config(pool: Pool) -> dict[str, Any]:
+    shape: dict[str, Any] = {"Subnet": pool.subnet}
+    if pool.ip_range:
+        shape["IPRange"] = pool.ip_range
+    if pool.gateway:
+        shape["Gateway"] = pool.gateway
+    if pool.auxiliary:
+        shape["AuxiliaryAddresses"] = dict(pool.auxiliary)
+    return shape
+
+
+def attachment(endpoint: Endpoint, name: str) -> dict[str, Any]:
+    return {
+        "Name": name,
+        "EndpointID": endpoint.endpoint_id,
+        "MacAddress": endpoint.mac_address,
+        "IPv4Address": with_prefix(endpoint.ipv4_address, endpoint.ipv4_prefix_length),
+        "IPv6Address": with_prefix(endpoint.ipv6_address, endpoint.ipv6_prefix_length),
+    }
+
+
+def with_prefix(address: str, prefix_length: int) -> str:
+    return f"{address}/{prefix_length}" if address else ""
+
+
+def usage(pool: Pool, addresses: Iterable[str]) -> dict[str, int]:
+    """Return how many addresses are taken (including network, broadcast, gateway and auxiliary ones), and how many are
+    free. Numbers beyond 64 bits, as for a /64, become the maximum."""
+    subnet = ipaddress.ip_network(pool.subnet, strict=False)
+    chosen = ipaddress.ip_network(pool.ip_range, strict=False) if pool.ip_range else subnet
+    ends = {str(subnet.network_address)} | ({str(subnet.broadcast_address)} if subnet.version == 4 else set())
+    held = {address for address in addresses if ipaddress.ip_address(address) in subnet}
+    taken = {address for address in held | ends | {pool.gateway} | set(pool.auxiliary.values()) if address}
+    in_range = sum(ipaddress.ip_address(address) in chosen for address in taken)
+    cap = (1 << 64) - 1
+    return {
+        "IPsInUse": min(len(taken), cap),
+        "DynamicIPsAvailable": min(max(chosen.num_addresses - in_range, 0), cap),
+    }

@@ -1,0 +1,187 @@
+"""Services and tasks in Docker's shape. Source: Engine API `Service`, `Task`; moby daemon/cluster/convert."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.swarm.network import SwarmNetworkState
+from engine.aggregates.swarm.node import NodeState, NodeStatus
+from engine.aggregates.swarm.service import ServiceState
+from engine.aggregates.swarm.task import Phase, TaskState, container_of
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.network.subnet import pool_of
+from engine.aggregates.values.swarm.service import ServiceSpec
+from engine.api.serializers.nodes import generic_resources
+from engine.api.serializers.swarm import meta
+from engine.api.serializers.times import rfc3339_nano
+from engine.planning.swarm.assignment.containers import generic_claims
+from engine.planning.swarm.specs import with_defaults
+from engine.projections.swarm.views import ClusterViews
+
+Shape = dict[str, Any]
+MESSAGES = {
+    Phase.PENDING: "pending task scheduling",
+    Phase.ASSIGNED: "scheduler assigned task to node",
+    Phase.READY: "prepared",
+    Phase.RUNNING: "started",
+    Phase.COMPLETE: "finished",
+    Phase.FAILED: "started",
+    Phase.REJECTED: "preparing",
+}
+"""For the other phases, the message is their name."""
+
+
+class ServiceShapes:
+    """For one response: each revision is decrypted and converted once."""
+
+    def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
+        self._views = views
+        self._decrypt = decrypt
+        self._templates: dict[tuple[str, int], Shape] = {}
+
+    def service(self, state: ServiceState, *, defaults: bool = False, status: bool = False) -> Shape:
+        spec = state.revisions[state.version].opened(self._decrypt)
+        vips = [
+            {"NetworkID": key, "Addr": address}
+            for key, held in state.vips.items()
+            for address in self._with_prefixes(key, held)
+        ]
+        if not vips:
+            nodes = sorted(self._views.nodes, key=lambda node: (node.status is not NodeStatus.READY, not node.peer))
+            entrance = self._mesh_entrance(state, next(iter(nodes), None))
+            vips = [{"NetworkID": network.id, "Addr": address} for network, address in entrance]
+        shape = {
+            "ID": state.id,
+            **meta(state.version, state.created_at, state.updated_at),
+            "Spec": _spec(with_defaults(spec) if defaults else spec),
+            "Endpoint": {"Spec": spec.endpoint_spec or {}, **_filled(Ports=state.ports, VirtualIPs=vips)},
+        }
+        if state.previous:
+            shape["PreviousSpec"] = _spec(state.revisions[state.previous].opened(self._decrypt))
+        if (update := state.update) is not None:
+            shape["UpdateStatus"] = _filled(
+                State=update.state.value,
+                StartedAt=rfc3339_nano(update.started_at),
+                CompletedAt=update.completed_at and rfc3339_nano(update.completed_at),
+                Message=update.message,
+            )
+        if spec.mode.is_job:
+            shape["JobStatus"] = {
+                "JobIteration": {"Index": state.version - 1},
+                "LastExecution": rfc3339_nano(state.updated_at),
+            }
+        if status:
+            shape["ServiceStatus"] = self._status(state)
+        return shape
+
+    def _status(self, state: ServiceState) -> Shape:
+        """A task on a node that is down does not count as running, whatever that node has reported last."""
+        mode, nodes = state.spec.mode, self._views.nodes
+        tasks = [task for task in self._views.tasks.of(state.id) if not mode.is_job or task.revision == state.version]
+        completed = sum(mode.is_job and task.seen.phase is Phase.COMPLETE for task in tasks)
+        desired = len({task.slot for task in tasks if task.is_wanted}) - completed if mode.is_global else mode.slots
+        if mode.replicated_job is not None:
+            desired = min(desired - completed, mode.replicated_job.max_concurrent or desired)
+        hosts = (nodes.get(task.node_id) for task in tasks if task.is_running)
+        running = sum(node is not None and node.runs_tasks for node in hosts)
+        return {"RunningTasks": running, "DesiredTasks": max(0, desired), "CompletedTasks": completed}
+
+    def task(self, state: TaskState, service: ServiceState) -> Shape:
+        key, seen = (service.id, state.revision), state.seen
+        if key not in self._templates:
+            self._templates[key] = _spec(service.revisions[state.revision].opened(self._decrypt))["TaskTemplate"]
+        container = {"ContainerID": container_of(state.id), "PID": seen.pid, "ExitCode": seen.exit_code}
+        networks = filter(None, map(self._views.networks.get, state.addresses))
+        entrance = self._mesh_entrance(service, self._views.nodes.get(state.node_id))
+        return {
+            "ID": state.id,
+            **meta(state.version, state.created_at, state.updated_at),
+            "Labels": {},
+            "Spec": self._templates[key],
+            "ServiceID": service.id,
+            "Status": {
+                "Timestamp": rfc3339_nano(state.seen_at),
+                "State": seen.phase.value,
+                "Message": MESSAGES.get(seen.phase, seen.phase.value),
+                **_filled(Err=seen.error, ContainerStatus=seen.has_container and container),
+                "PortStatus": _filled(Ports=seen.ports),
+            },
+            "DesiredState": desired_state(state, service),
+            **_filled(
+                Slot=state.slot_number,
+                NodeID=node_of(state, service),
+                NetworksAttachments=[
+                    {"Network": _network(each), "Addresses": self._with_prefixes(each.id, state.addresses[each.id])}
+                    for each in networks
+                ]
+                or [{"Network": _network(network), "Addresses": [address]} for network, address in entrance],
+                GenericResources=generic_resources(generic_claims(state.claims)),
+                Volumes=[{"ID": each.id, "Source": each.source, "Target": each.target} for each in state.volumes],
+                JobIteration=service.spec.mode.is_job and {"Index": state.revision - 1},
+            ),
+        }
+
+    def _mesh_entrance(self, service: ServiceState, node: NodeState | None) -> list[tuple[SwarmNetworkState, str]]:
+        """Return the ingress network and a node's address, for a service that has only published ports.
+
+        Prometheus makes its targets from addresses on networks. Nothing has one on the ingress network here, but the
+        published ports answer at the address of every node.
+        """
+        if service.spec.network_ids or not service.spec.needs_ingress or node is None:
+            return []
+        try:
+            address = ipaddress.ip_interface(node.address).with_prefixlen
+        except ValueError:
+            return []
+        return [(network, address) for network in self._views.networks if network.ingress]
+
+    def _with_prefixes(self, network_id: str, addresses: Sequence[str]) -> list[str]:
+        network = self._views.networks.get(network_id)
+        pairs = ((address, pool_of(network.pools, address)) for address in addresses if network is not None)
+        return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs if pool is not None]
+
+
+def desired_state(task: TaskState, service: ServiceState) -> str:
+    return "complete" if task.desired is Phase.RUNNING and service.spec.mode.is_job else task.desired.value
+
+
+def node_of(task: TaskState, service: ServiceState) -> str:
+    """The task of a global service has its node before it is assigned."""
+    return task.slot if service.spec.mode.is_global else task.node_id
+
+
+def _filled(**fields: object) -> Shape:
+    return {name: value for name, value in fields.items() if value}
+
+
+def _spec(spec: ServiceSpec) -> Shape:
+    """With the fields that Go writes even if they are empty."""
+    shape: Shape = {"Name": spec.name, "Labels": {}, **msgspec.to_builtins(spec)}
+    shape["TaskTemplate"].setdefault("ForceUpdate", 0)
+    if spec.task_template.plugin_spec is not None:
+        shape["TaskTemplate"].pop("ContainerSpec", None)
+    for name in shape.keys() & {"UpdateConfig", "RollbackConfig"}:
+        shape[name] = {"Parallelism": 0, "MaxFailureRatio": 0, **shape[name]}
+    return shape
+
+
+def _network(state: SwarmNetworkState) -> Shape:
+    settings = state.settings
+    pools = [_filled(Subnet=pool.subnet, Range=pool.ip_range, Gateway=pool.gateway) for pool in settings.pools]
+    return {
+        "ID": state.id,
+        **meta(1, state.created_at, state.created_at),
+        "Spec": {
+            "Name": settings.name,
+            "Labels": settings.labels,
+            "DriverConfiguration": {"Name": settings.driver},
+            **_filled(IPv6Enabled=settings.enable_ipv6, Internal=settings.internal, Attachable=settings.attachable),
+            "Scope": "swarm",
+        },
+        "DriverState": {"Name": settings.driver, "Options": settings.options},
+        "IPAMOptions": {"Driver": {"Name": settings.ipam_driver}, "Configs": pools},
+    }

@@ -1,0 +1,296 @@
+"""Clusters in Docker's shape, and the bodies of `/swarm/...`.
+
+Source: Engine API `Swarm`, `SwarmSpec`, `SwarmInfo`; moby daemon/cluster/convert/swarm.go.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.values.swarm.cluster import Availability, ClusterSpec, ExternalCA, TrustRoot
+from engine.api.serializers.times import rfc3339_nano
+from engine.errors import Reason, Rejected
+from engine.planning.swarm.membership import (
+    AddressWishes,
+    InitSwarm,
+    JoinSwarm,
+    LocalState,
+    SigningRoot,
+    SwarmStatus,
+    ca_address,
+)
+
+CLUSTER_NAME = "default"
+TWO_MANAGERS = """WARNING: Running Swarm in a two-manager configuration. This configuration provides
+         no fault tolerance, and poses a high risk to lose control over the cluster.
+         Refer to https://docs.docker.com/engine/swarm/admin_guide/ to configure the
+         Swarm for fault-tolerance."""
+
+
+class Orchestration(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    task_history_retention_limit: int | None = None
+
+
+class Raft(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    snapshot_interval: int = 0
+    keep_old_snapshots: int | None = None
+    log_entries_for_slow_followers: int = 0
+    election_tick: int = 0
+    heartbeat_tick: int = 0
+
+
+class Dispatcher(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    heartbeat_period: int = 0
+
+
+class ExternalCABody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    protocol: str = ""
+    url: str = msgspec.field(default="", name="URL")
+    options: Mapping[str, str] | None = None
+    certificate: str | None = msgspec.field(default=None, name="CACert")
+
+    def checked(self) -> ExternalCA:
+        """Raises Rejected."""
+        if self.protocol.lower() != "cfssl":
+            raise Rejected(Reason.INVALID, f'invalid protocol: "{self.protocol}"')
+        ca_address(self.url)
+        return ExternalCA(url=self.url, certificate=self.certificate or "", options=dict(self.options or {}))
+
+
+class CAConfig(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    node_cert_expiry: int = 0
+    external_certificate_authorities: Sequence[ExternalCABody] | None = msgspec.field(default=None, name="ExternalCAs")
+    signing_certificate: str = msgspec.field(default="", name="SigningCACert")
+    signing_key: str = msgspec.field(default="", name="SigningCAKey")
+    force_rotate: int = 0
+
+
+class Encryption(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    auto_lock_managers: bool = False
+
+
+class SpecBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """`SwarmSpec`. The default log driver of tasks is ignored, as in dockerd."""
+
+    name: str = ""
+    labels: Mapping[str, str] | None = None
+    orchestration: Orchestration = Orchestration()
+    raft: Raft = Raft()
+    dispatcher: Dispatcher = Dispatcher()
+    ca_config: CAConfig = msgspec.field(default=CAConfig(), name="CAConfig")
+    encryption_config: Encryption = Encryption()
+
+    @property
+    def signing_root(self) -> SigningRoot:
+        return SigningRoot(certificate=self.ca_config.signing_certificate, key=self.ca_config.signing_key)
+
+
+class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    listen_addr: str = ""
+    advertise_addr: str = ""
+    data_path_addr: str = ""
+    data_path_port: int = 0
+    force_new_cluster: bool = False
+    spec: SpecBody = SpecBody()
+    auto_lock_managers: bool = False
+    availability: str = ""
+    default_addr_pool: Sequence[str] | None = None
+    subnet_size: int = 0
+
+
+class JoinBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    listen_addr: str = ""
+    advertise_addr: str = ""
+    data_path_addr: str = ""
+    remote_addrs: Sequence[str] | None = None
+    join_token: str = ""
+    availability: str = ""
+
+
+class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    unlock_key: str = ""
+
+
+NEW = ClusterSpec()
+UNSAID = ClusterSpec(
+    task_history_limit=0,
+    snapshot_interval=0,
+    slow_follower_entries=0,
+    heartbeat_tick=0,
+    election_tick=0,
+    heartbeat_period_ns=0,
+    certificate_expiry_ns=0,
+)
+
+
+def cluster_spec(body: SpecBody, base: ClusterSpec) -> ClusterSpec:
+    """base: the values of fields that the client omitted: NEW at init; UNSAID at an update, which sends the whole spec.
+    Raises Rejected."""
+    if body.name not in ("", CLUSTER_NAME):
+        raise Rejected(Reason.INVALID, 'swarm spec must be named "default"')
+    history, old_snapshots = body.orchestration.task_history_retention_limit, body.raft.keep_old_snapshots
+    return ClusterSpec(
+        labels=dict(body.labels or {}),
+        task_history_limit=base.task_history_limit if history is None else history,
+        snapshot_interval=body.raft.snapshot_interval or base.snapshot_interval,
+        keep_old_snapshots=old_snapshots or 0,
+        slow_follower_entries=body.raft.log_entries_for_slow_followers or base.slow_follower_entries,
+        heartbeat_tick=body.raft.heartbeat_tick or base.heartbeat_tick,
+        election_tick=body.raft.election_tick or base.election_tick,
+        heartbeat_period_ns=body.dispatcher.heartbeat_period or base.heartbeat_period_ns,
+        certificate_expiry_ns=body.ca_config.node_cert_expiry or base.certificate_expiry_ns,
+        external_cas=tuple(each.checked() for each in body.ca_config.external_certificate_authorities or ()),
+        force_rotate=body.ca_config.force_rotate,
+        autolock=body.encryption_config.auto_lock_managers,
+    )
+
+
+def merged_spec(body: InitBody, base: ClusterSpec) -> ClusterSpec:
+    """Return `base` with the settings that the body names (moby: MergeSwarmSpecToGRPC). Raises Rejected."""
+    spec = cluster_spec(body.spec, base)
+    return msgspec.structs.replace(
+        spec,
+        labels=spec.labels or base.labels,
+        keep_old_snapshots=spec.keep_old_snapshots or base.keep_old_snapshots,
+        external_cas=spec.external_cas or base.external_cas,
+        force_rotate=spec.force_rotate or base.force_rotate,
+        autolock=spec.autolock or body.auto_lock_managers or base.autolock,
+    )
+
+
+def init_request(body: InitBody) -> InitSwarm:
+    """Convert the request's body. Raises Rejected."""
+    if not body.listen_addr:
+        raise Rejected(Reason.INVALID, 'invalid ListenAddr "": invalid empty address')
+    return InitSwarm(
+        addresses=AddressWishes(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
+        spec=merged_spec(body, NEW),
+        signing_root=body.spec.signing_root,
+        availability=availability(body.availability),
+        pools=tuple(body.default_addr_pool or ()),
+        subnet_size=body.subnet_size,
+        data_path_port=body.data_path_port,
+        force_new_cluster=body.force_new_cluster,
+    )
+
+
+def join_request(body: JoinBody) -> JoinSwarm:
+    """Convert the request's body. Raises Rejected."""
+    if not body.listen_addr:
+        raise Rejected(Reason.INVALID, 'invalid ListenAddr "": invalid empty address')
+    if not body.remote_addrs:
+        raise Rejected(Reason.INVALID, "at least 1 RemoteAddr is required to join")
+    return JoinSwarm(
+        addresses=AddressWishes(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
+        managers=tuple(body.remote_addrs),
+        token=body.join_token,
+        availability=availability(body.availability),
+    )
+
+
+def availability(text: str) -> Availability:
+    """Parse an availability. Raises Rejected."""
+    if not text:
+        return Availability.ACTIVE
+    try:
+        return Availability(text.lower())
+    except ValueError as error:
+        raise Rejected(Reason.INVALID, f'invalid Availability: "{text}"') from error
+
+
+def cluster(state: ClusterState) -> dict[str, Any]:
+    """`ClusterInfo`, which does not include the join tokens."""
+    signing_root = state.signing_root
+    assert signing_root is not None, "the cluster is created"
+    return {
+        "ID": state.id,
+        **meta(state.version, state.created_at, state.updated_at),
+        "Spec": _spec(state.spec),
+        "TLSInfo": tls(signing_root.trust, state),
+        "RootRotationInProgress": state.next_root is not None,
+        "DefaultAddrPool": list(state.pools),
+        "SubnetSize": state.subnet_size,
+        "DataPathPort": state.data_path_port,
+    }
+
+
+def matches_labels(wanted: Sequence[str], labels: Mapping[str, str]) -> bool:
+    """Whether the labels match all of `name` and `name=value`; an empty value matches any."""
+    pairs = [each.partition("=") for each in wanted]
+    return all(name in labels and (not value or labels[name] == value) for name, _, value in pairs)
+
+
+def tls(trust: TrustRoot, state: ClusterState) -> dict[str, str]:
+    """trust: the issuer. As in Docker, the next root becomes the `TrustRoot` only when its rotation ends."""
+    shown = state.root.trust if state.root and state.next_root and trust == state.next_root.trust else trust
+    return {
+        "TrustRoot": shown.certificate,
+        "CertIssuerSubject": base64.b64encode(trust.subject).decode(),
+        "CertIssuerPublicKey": base64.b64encode(trust.public_key).decode(),
+    }
+
+
+def meta(version: int, created_at: int, updated_at: int) -> dict[str, Any]:
+    return {
+        "Version": {"Index": version},
+        "CreatedAt": rfc3339_nano(created_at),
+        "UpdatedAt": rfc3339_nano(updated_at),
+    }
+
+
+def _spec(spec: ClusterSpec) -> dict[str, Any]:
+    signers = [
+        ExternalCABody(protocol="cfssl", url=one.url, options=one.options, certificate=one.certificate)
+        for one in spec.external_cas
+    ]
+    external = {"ExternalCAs": msgspec.to_builtins(signers)} if signers else {}
+    return {
+        "Name": CLUSTER_NAME,
+        "Labels": dict(spec.labels),
+        "Orchestration": {"TaskHistoryRetentionLimit": spec.task_history_limit},
+        "Raft": {
+            "SnapshotInterval": spec.snapshot_interval,
+            "KeepOldSnapshots": spec.keep_old_snapshots,
+            "LogEntriesForSlowFollowers": spec.slow_follower_entries,
+            "ElectionTick": spec.election_tick,
+            "HeartbeatTick": spec.heartbeat_tick,
+        },
+        "Dispatcher": {"HeartbeatPeriod": spec.heartbeat_period_ns},
+        "CAConfig": {"NodeCertExpiry": spec.certificate_expiry_ns, "ForceRotate": spec.force_rotate, **external},
+        "TaskDefaults": {},
+        "EncryptionConfig": {"AutoLockManagers": spec.autolock},
+    }
+
+
+def local_info(status: SwarmStatus, state: ClusterState | None, nodes: Sequence[NodeState]) -> dict[str, Any]:
+    """`Info.Swarm`. state, nodes: the cluster's, if this node is a manager."""
+    ids = {node.manager_address: str(node.id) for node in nodes if node.peer} or status.manager_ids
+    shape: dict[str, Any] = {
+        "NodeID": status.node_id,
+        "NodeAddr": status.address,
+        "LocalNodeState": status.state.value,
+        "ControlAvailable": status.manages,
+        "Error": status.error,
+        "RemoteManagers": [{"NodeID": ids.get(each, ""), "Addr": each} for each in sorted(ids) or status.managers]
+        or None,
+    }
+    if state is None:
+        return shape
+    managers = sum(1 for node in nodes if node.peer)
+    shape |= {"Nodes": len(nodes), "Managers": managers, "Cluster": cluster(state)}
+    if managers == 2:
+        shape["Warnings"] = [TWO_MANAGERS]
+    return shape
+
+
+def ping_header(status: SwarmStatus) -> str:
+    """`inactive`, `active/manager`, `locked` ..."""
+    if status.state is not LocalState.ACTIVE:
+        return str(status.state.value)
+    return "active/manager" if status.is_manager else "active/worker"

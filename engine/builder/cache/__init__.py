@@ -1,0 +1,1 @@
+"""The build cache: pruning, import and export."""

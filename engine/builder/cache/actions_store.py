@@ -1,0 +1,98 @@
+"""The cache service of GitHub Actions as a store (`type=gha`).
+
+Its entries cannot be changed, so each export adds a manifest under a new key, and a look-up by their common prefix
+finds the newest. Contents go to and come from signed URLs, which errors do not show. Source: actions/toolkit
+packages/cache, version 2 of the service.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator, Mapping
+from functools import partial
+
+import msgspec
+
+from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.builder.cache.stores import Chunks, chunks_of, read_small
+from engine.builder.documents.outputs import invalid
+from engine.drivers.interfaces.registry import Registry, WebRequest
+from engine.errors import Fault, PortError
+from engine.gocompat import regexp
+
+_SERVICE = "twirp/github.actions.results.api.v1.CacheService"
+_VERSION = hashlib.sha256(b"ishmael").hexdigest()
+"""Separates these entries from those of other programs."""
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    ok: bool = False
+    signed_upload_url: str = ""
+    signed_download_url: str = ""
+
+
+class ActionsStore:
+    """given: the attributes of the cache, which buildx takes from the runner's environment. export_id: unique. Raises
+    Rejected(INVALID)."""
+
+    def __init__(self, web: Registry, given: Mapping[str, str], export_id: str) -> None:
+        self._web = web
+        self._url = (given.get("url_v2") or given.get("url", "")).rstrip("/")
+        self._token = given.get("token", "")
+        if not (self._url and regexp.fullmatch(r"[!-~]+", self._token)) or given.get("version", "2") != "2":
+            raise invalid("a cache of the type gha needs the url and the token of version 2 of the service")
+        self._prefix = f"ishmael-index-{given.get('scope', 'buildkit')}#"
+        self._export_id = export_id
+
+    async def manifest(self, digest: str = "") -> bytes:
+        return await read_small(self._load(self._prefix), "the manifest")
+
+    def read(self, digest: Digest) -> AsyncIterator[bytes]:
+        return self._load(f"ishmael-blob-{digest}")
+
+    async def has(self, blob: Descriptor) -> bool:
+        return (await self._call("GetCacheEntryDownloadURL", key=f"ishmael-blob-{blob.digest}")).ok
+
+    async def write(self, blob: Descriptor, chunks: Chunks) -> None:
+        try:
+            await self._save(f"ishmael-blob-{blob.digest}", blob.size, chunks)
+        except PortError as error:
+            if "already_exists" not in error.message:  # another job writes the same blob
+                raise
+
+    async def publish(self, manifest: Descriptor, body: bytes) -> None:
+        await self._save(self._prefix + self._export_id, len(body), partial(chunks_of, body))
+
+    async def _load(self, key: str) -> AsyncIterator[bytes]:
+        found = await self._call("GetCacheEntryDownloadURL", key=key, restore_keys=[key])
+        if not found.ok:
+            raise PortError("cache", f"{key}: not found", fault=Fault.NOT_FOUND)
+        async for chunk in self._exchange(found.signed_download_url, {}, WebRequest()):
+            yield chunk
+
+    async def _save(self, key: str, size: int, chunks: Chunks) -> None:
+        answer = await self._call("CreateCacheEntry", key=key)
+        if answer.ok:
+            headers = {"Content-Length": str(size), "x-ms-blob-type": "BlockBlob", "x-ms-version": "2020-04-08"}
+            await read_small(self._exchange(answer.signed_upload_url, headers, WebRequest("PUT", chunks(0))), key)
+            answer = await self._call("FinalizeCacheEntryUpload", key=key, size_bytes=size)
+        if not answer.ok:
+            raise PortError("cache", f"the cache service has refused {key}")
+
+    async def _call(self, method: str, **fields: object) -> _Answer:
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
+        request = WebRequest("POST", msgspec.json.encode({**fields, "version": _VERSION}))
+        body = await read_small(self._exchange(f"{self._url}/{_SERVICE}/{method}", headers, request), method)
+        try:
+            return msgspec.json.decode(body, type=_Answer)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise PortError("cache", f"the cache service's answer to {method} is malformed: {error}") from error
+
+    async def _exchange(self, url: str, headers: Mapping[str, str], request: WebRequest) -> AsyncIterator[bytes]:
+        try:
+            async with self._web.download(url, {**headers, "Accept-Encoding": "identity"}, request) as content:
+                async for chunk in content.chunks:
+                    yield chunk
+        except PortError as error:
+            raise PortError("cache", error.message.replace(url, url.partition("?")[0]), fault=error.fault) from None

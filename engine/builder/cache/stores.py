@@ -1,0 +1,190 @@
+"""Places outside the engine that keep manifests and blobs for builds: a registry, or an OCI layout of the client.
+
+Nothing that they send is trusted: documents have a maximal size, and everything is checked against its digest. Source:
+containerd api/services/content/v1, moby/buildkit session/content.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Protocol, cast
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.image.image import ImageLayer
+from engine.aggregates.values.ids import ChainID, DiffID, Digest
+from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
+from engine.aggregates.values.image.layers import chain_id
+from engine.aggregates.values.image.reference import Reference
+from engine.builder.session.sessions import Session, answered
+from engine.drivers.interfaces.registry import Credentials, Registry
+from engine.drivers.interfaces.storage import BlobStore, LayerStore
+from engine.errors import Fault, PortError
+from engine.operations.image.content.holds import Hold
+from engine.rpc import grpc
+from engine.rpc.messages import encode
+from engine.rpc.proto import buildkit_pb2 as pb
+
+DOCUMENT_BYTES_MAX = 8 << 20
+CONTENT = "/containerd.services.content.v1.Content"
+_WRITE, _COMMIT = 1, 2
+_CHUNK_BYTES = 1 << 20
+Chunks = Callable[[int], AsyncIterator[bytes]]
+"""Returns the bytes of a blob from an offset on."""
+
+
+class Store(Protocol):
+    """All methods raise PortError."""
+
+    async def manifest(self, digest: str = "") -> bytes:
+        """Return a manifest or an index; without a digest, the one that the store's name refers to."""
+        ...
+
+    def read(self, digest: Digest) -> AsyncIterator[bytes]:
+        """Yield a blob, not verified."""
+        ...
+
+    async def has(self, blob: Descriptor) -> bool: ...
+
+    async def write(self, blob: Descriptor, chunks: Chunks) -> None: ...
+
+    async def publish(self, manifest: Descriptor, body: bytes) -> None:
+        """Write a manifest whose blobs were written, and let the store's name refer to it."""
+        ...
+
+
+class RegistryStore:
+    """A repository, with one of its tags."""
+
+    def __init__(self, registry: Registry, name: Reference, credentials: Credentials | None) -> None:
+        self._registry = registry
+        self._name = name
+        self._credentials = credentials
+
+    async def manifest(self, digest: str = "") -> bytes:
+        name = replace(self._name, tag="", digest=digest) if digest else self._name
+        return (await self._registry.manifest(name, self._credentials)).body
+
+    def read(self, digest: Digest) -> AsyncIterator[bytes]:
+        return self._registry.blob(self._name, digest, self._credentials)
+
+    async def has(self, blob: Descriptor) -> bool:
+        return await self._registry.has_blob(self._name, blob, self._credentials)
+
+    async def write(self, blob: Descriptor, chunks: Chunks) -> None:
+        await self._registry.push_blob(self._name, blob, chunks, self._credentials)
+
+    async def publish(self, manifest: Descriptor, body: bytes) -> None:
+        await self._registry.push_manifest(self._name, manifest, body, self._credentials)
+
+
+class ClientStore:
+    """A folder of the client, which itself reads and writes the names in `index.json`. name: by which the client knows
+    the folder. top: the digest that the client found there."""
+
+    def __init__(self, session: Session, name: str, top: str = "") -> None:
+        self._session = session
+        self._metadata = (("buildkit-attachable-store-id", name),)
+        self._top = top
+
+    async def manifest(self, digest: str = "") -> bytes:
+        return await read_document(self, Digest(digest or self._top))
+
+    async def read(self, digest: Digest) -> AsyncIterator[bytes]:
+        with self._session.calling(f"{CONTENT}/Read", self._metadata) as stream:
+            await stream.send(grpc.framed(encode(pb.ContentRequest(digest=digest))), end=True)
+            async for message in grpc.Messages(stream):
+                yield answered(message, pb.ContentChunk).data
+            await grpc.finish(stream)
+
+    async def has(self, blob: Descriptor) -> bool:
+        with self._session.calling(f"{CONTENT}/Info", self._metadata) as stream:
+            await stream.send(grpc.framed(encode(pb.ContentRequest(digest=blob.digest))), end=True)
+            return bool(await grpc.Messages(stream).one())
+
+    async def write(self, blob: Descriptor, chunks: Chunks) -> None:
+        """The client acknowledges each message. It ends the call early if it has the blob by now."""
+        ref = f"{self._session.id}-{blob.digest}"
+        request, offset = partial(pb.ContentWrite, ref=ref, total=blob.size, expected=blob.digest), 0
+        with self._session.calling(f"{CONTENT}/Write", self._metadata, tolerated=grpc.EXISTS) as stream:
+            answers = grpc.Messages(stream)
+            async with closed_after(chunks(0)) as source:
+                async for chunk in source:
+                    for start in range(0, len(chunk), _CHUNK_BYTES):
+                        data = chunk[start : start + _CHUNK_BYTES]
+                        await stream.send(grpc.framed(encode(request(action=_WRITE, offset=offset, data=data))))
+                        if not await answers.batch():
+                            await grpc.finish(stream)
+                        offset += len(data)
+            await stream.send(grpc.framed(encode(request(action=_COMMIT, offset=offset))), end=True)
+            await grpc.finish(stream)
+
+    async def publish(self, manifest: Descriptor, body: bytes) -> None:
+        await self.write(manifest, partial(chunks_of, body))
+
+
+class Content:
+    """Moves blobs between stores and the engine's own. A hold keeps what arrives."""
+
+    def __init__(self, blobs: BlobStore, layers: LayerStore) -> None:
+        self.blobs = blobs
+        self._layers = layers
+        self._transfers = trio.CapacityLimiter(8)
+
+    async def add(self, body: bytes, media_type: str, hold: Hold) -> Descriptor:
+        """Store a document."""
+        blob = descriptor_of(body, media_type)
+        await hold.add((blob.digest,))
+        if not await self.blobs.has(blob.digest):
+            await self.blobs.ingest(chunks_of(body), blob.digest)
+        return blob
+
+    async def fetch(self, store: Store, blob: Descriptor, hold: Hold) -> None:
+        """Raises PortError(INVALID) if the store sends other bytes."""
+        await hold.add((blob.digest,))
+        if not await self.blobs.has(blob.digest):
+            async with self._transfers, closed_after(store.read(blob.digest)) as chunks:
+                await self.blobs.ingest(chunks, blob.digest, size=blob.size)
+
+    async def send(self, store: Store, blob: Descriptor) -> None:
+        """Write a blob of the engine to a store that lacks it."""
+        async with self._transfers:
+            if not await store.has(blob):
+                await store.write(blob, partial(self.blobs.stream, blob.digest))
+
+    async def unpack(self, blob: Descriptor, diff_id: DiffID, parent: ChainID | None, hold: Hold) -> ImageLayer:
+        """Return the layer of a held blob."""
+        await hold.add(layers=(chain_id(parent, diff_id),))
+        layer = await self._layers.unpack(blob.digest, blob.media_type, diff_id, parent)
+        return ImageLayer(diff_id=diff_id, chain_id=layer.chain_id, blob=blob, size=layer.size)
+
+
+async def read_document(store: Store, digest: Digest) -> bytes:
+    """Return a small blob, verified. Raises PortError."""
+    body = await read_small(store.read(digest), digest)
+    if descriptor_of(body, "").digest != digest:
+        raise PortError("read", f"the content of {digest} has another digest", fault=Fault.INVALID)
+    return body
+
+
+async def read_small(source: AsyncIterator[bytes], name: str) -> bytes:
+    """Raises PortError(INVALID) for more than 8 MiB."""
+    body = bytearray()
+    async with closed_after(source) as chunks:
+        async for chunk in chunks:
+            body += chunk
+            if len(body) > DOCUMENT_BYTES_MAX:
+                raise PortError("read", f"{name} is larger than {DOCUMENT_BYTES_MAX} bytes", fault=Fault.INVALID)
+    return bytes(body)
+
+
+async def chunks_of(body: bytes, offset: int = 0) -> AsyncIterator[bytes]:
+    yield body[offset:]
+
+
+def closed_after(chunks: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes, None]]:
+    """The streams of all ports are generators, which release their files and connections when they are closed."""
+    return aclosing(cast("AsyncGenerator[bytes, None]", chunks))

@@ -1,0 +1,1 @@
+"""The documents around a build: manifests, provenance, cache exports and the results of frontends. Pure."""

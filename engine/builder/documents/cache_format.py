@@ -1,0 +1,75 @@
+"""The form in which the cache of a build travels: a list of steps in a field of a configuration blob.
+
+The steps name their layers by DiffID, and `rootfs.diff_ids` leads from there to the blobs of the manifest. An image
+with an inline cache and a separate cache therefore have the same form. BuildKit's own form is neither read nor written,
+because its keys are made of other things.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated
+
+import msgspec
+
+from engine.aggregates.values import bounded_json
+from engine.aggregates.values.ids import DiffID
+from engine.errors import Reason, Rejected
+from engine.llb.graph import Vertex
+from engine.llb.operations import NONE, Exec, File
+
+FIELD = "ishmael.cache.v1"
+CONFIG_TYPE = "application/vnd.buildkit.cacheconfig.v0"
+"""Registries that check the types of configurations know this one for caches."""
+_DiffID = Annotated[DiffID, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
+_Layers = Annotated[tuple[_DiffID, ...], msgspec.Meta(max_length=500)]
+_VALUES_MAX = 1_000_000
+"""A cache has some dozen values for each step of all stages and platforms."""
+
+
+class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """run: see aggregates.build.Step. made_at: ns. layers: for each output, what the step wrote on top of its input;
+    nothing if the cache does not have its files. readings: digests of the files that it read of other steps, so that
+    its key is known without these files."""
+
+    key: str
+    run: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    made_at: Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)] = 1
+    layers: tuple[_Layers, ...] = ()
+    readings: Mapping[str, Annotated[str, msgspec.Meta(max_length=1 << 16)]] = {}
+
+    @property
+    def diff_ids(self) -> tuple[DiffID, ...]:
+        return tuple(diff_id for output in self.layers for diff_id in output)
+
+
+class RootFilesystem(msgspec.Struct, frozen=True):
+    diff_ids: tuple[_DiffID, ...] = ()
+
+
+class CacheConfig(msgspec.Struct, frozen=True, kw_only=True):
+    steps: tuple[CachedStep, ...] = msgspec.field(name=FIELD, default=())
+    rootfs: RootFilesystem = RootFilesystem()
+
+
+def parse_cache(body: bytes) -> CacheConfig:
+    """Read the configuration of a cache or of an image; other builders' have no steps. Raises Rejected(INVALID)."""
+    try:
+        return bounded_json.decode_as(body, CacheConfig, _VALUES_MAX)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"the cache is damaged: {error}") from error
+
+
+def bases(vertex: Vertex) -> tuple[int, ...]:
+    """Return for each output the input on top of which the step writes, or NONE; nothing for a step that only combines
+    its inputs."""
+    found: dict[int, int] = {}
+    match vertex.operation:
+        case Exec(mounts=mounts):
+            found = {mount.output: mount.input for mount in mounts}
+        case File(actions=actions):
+            origins = list(range(len(vertex.inputs)))
+            for action in actions:
+                origins.append(origins[action.input] if action.input != NONE else NONE)
+                found[action.output] = origins[-1]
+    return tuple(found.get(number, NONE) for number in range(max(found, default=NONE) + 1))

@@ -1,0 +1,193 @@
+"""What a client asks to be done with a build's result: the attributes of `--output`, `--cache-to` and `--attest`.
+
+They are read before the build starts, so that a typing error costs no time. Source: moby/buildkit
+exporter/containerimage/opts.go, exporter/local/fs.go, frontend/attestations/parse.go.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+from engine.aggregates.values.image.descriptor import Codec
+from engine.aggregates.values.image.reference import Reference, parse
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+STORED, ARCHIVED, FILES = ("moby", "image"), ("oci", "docker"), ("local", "tar")
+EPOCH_S_MAX = 9_000_000_000
+"""Later times do not fit into 64 bits of nanoseconds."""
+_ANNOTATION = regexp.compile(r"annotation(?:-([a-z-]+))?(?:\[([A-Za-z0-9_/-]+)\])?\.(\S+)")
+_PLACES = ("manifest", "manifest-descriptor", "index", "index-descriptor")
+_LEVELS_MAX = {"gzip": 9, "zstd": 22, "uncompressed": 22}
+_TRUE, _FALSE = ("", "1", "t", "true"), ("0", "f", "false")
+
+
+class Exporter(msgspec.Struct, frozen=True, kw_only=True):
+    """An output, or the place of a cache, as a client names it."""
+
+    type: str = ""
+    attributes: Mapping[str, str] = {}
+
+
+class Annotation(msgspec.Struct, frozen=True, kw_only=True):
+    """place: `manifest`, `index`, or one of them with `-descriptor`. platform: "" for all."""
+
+    place: str
+    platform: str
+    name: str
+    value: str
+
+
+class Output(msgspec.Struct, frozen=True, kw_only=True):
+    """One `--output`. number: by which the client knows it. as_tar: False for an OCI layout in a folder. oci_types,
+    split: None if the client leaves the choice. as_artifact: attestations name their image as `subject`.
+    with_provenance: the default provenance is reason enough for an index. epoch_s: SOURCE_DATE_EPOCH. rewrite_times: it
+    also limits the times of files. split: a folder for each platform. prefix: of the files of attestations."""
+
+    kind: str
+    number: int = 0
+    names: tuple[Reference, ...] = ()
+    push: bool = False
+    by_digest: bool = False
+    as_tar: bool = True
+    oci_types: bool | None = None
+    as_artifact: bool = False
+    with_provenance: bool = False
+    codec: Codec = Codec()
+    epoch_s: int | None = None
+    has_epoch: bool = False
+    rewrite_times: bool = False
+    split: bool | None = None
+    prefix: str = ""
+    annotations: tuple[Annotation, ...] = ()
+
+    def epoch(self, of_frontend: int | None) -> int | None:
+        """Return SOURCE_DATE_EPOCH. The output's own attribute wins, also if it is empty."""
+        return self.epoch_s if self.has_epoch else of_frontend
+
+    def annotated(self, place: str, platform: str = "") -> dict[str, str]:
+        """Return the annotations of one place; those for the platform win over those for all."""
+        found = [one for one in self.annotations if one.place == place and one.platform in ("", platform)]
+        return {one.name: one.value for one in sorted(found, key=lambda one: (one.name, one.platform))}
+
+
+class CacheOutput(msgspec.Struct, frozen=True, kw_only=True):
+    """One `--cache-to`. is_whole: `mode=max`, with the files of all stages. is_optional: `ignore-error`."""
+
+    place: Exporter
+    is_whole: bool
+    is_optional: bool
+    codec: Codec
+
+
+def output_of(exporter: Exporter, number: int) -> Output:
+    """Raises Rejected(INVALID)."""
+    given = exporter.attributes
+    if exporter.type not in (*STORED, *ARCHIVED, *FILES):
+        raise invalid(f'exporter "{exporter.type}" could not be found')
+    names = [parse(text) for text in given.get("name", "").split(",") if text]
+    push, by_digest = bool(flag(given, "push")), bool(flag(given, "push-by-digest"))
+    if any(name.digest for name in names):
+        raise invalid("refusing to create a tag with a digest reference")
+    if by_digest and (tagged := [name for name in names if name.tag]):
+        raise invalid(f"can't push tagged ref {tagged[0]} by digest")
+    inline = flag(given, "attestation-inline")
+    return Output(
+        kind=exporter.type,
+        number=number,
+        names=tuple(dict.fromkeys(name if by_digest else name.with_default_tag() for name in names)),
+        push=push,
+        by_digest=by_digest,
+        as_tar=flag(given, "tar") is not False,
+        oci_types=flag(given, "oci-mediatypes"),
+        as_artifact=bool(flag(given, "oci-artifact")),
+        with_provenance=push if inline is None else inline,
+        codec=_codec(given),
+        epoch_s=epoch_of(given.get("source-date-epoch", "")),
+        has_epoch="source-date-epoch" in given,
+        rewrite_times=bool(flag(given, "rewrite-timestamp")),
+        split=flag(given, "platform-split"),
+        prefix=given.get("attestation-prefix", ""),
+        annotations=annotations_of(given),
+    )
+
+
+def cache_output_of(exporter: Exporter) -> CacheOutput:
+    """Raises Rejected(INVALID)."""
+    given = exporter.attributes
+    return CacheOutput(
+        place=exporter,
+        is_whole=one_of(given.get("mode") or "min", ("min", "max"), "cache export mode") == "max",
+        is_optional=bool(flag(given, "ignore-error")),
+        codec=_codec(given),
+    )
+
+
+def attestations_of(options: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Return the parameters of `sbom` and `provenance`, if a frontend's options ask for them. Raises
+    Rejected(INVALID)."""
+    found = {}
+    for name, text in options.items():
+        kind = name.removeprefix("attest:").removeprefix("build-arg:BUILDKIT_ATTEST_")
+        if kind != name:
+            try:
+                fields = [field.partition("=") for field in next(csv.reader([text]))]
+            except csv.Error as error:
+                raise invalid(f"failed to parse {kind}: {error}") from error
+            kind = one_of(kind.lower(), ("sbom", "provenance"), "attestation type")
+            found[kind] = {key: value for key, _, value in fields}
+    return found
+
+
+def annotations_of(given: Mapping[str, str]) -> tuple[Annotation, ...]:
+    """Raises Rejected(INVALID)."""
+    return tuple(
+        Annotation(
+            place=one_of(match[1] or "manifest", _PLACES, "annotation type"),
+            platform=match[2] or "",
+            name=match[3],
+            value=value,
+        )
+        for key, value in given.items()
+        if (match := _ANNOTATION.fullmatch(key))
+    )
+
+
+def epoch_of(text: str) -> int | None:
+    """Return Unix seconds, None for "". Raises Rejected(INVALID)."""
+    return _number(text, "source-date-epoch", EPOCH_S_MAX)
+
+
+def flag(given: Mapping[str, str], name: str) -> bool | None:
+    """Return None for a missing attribute, and True for one without a value. Raises Rejected(INVALID)."""
+    if name not in given:
+        return None
+    if given[name].lower() not in (*_TRUE, *_FALSE):
+        raise invalid(f"non-bool value specified for {name}")
+    return given[name].lower() in _TRUE
+
+
+def one_of(text: str, known: Collection[str], what: str) -> str:
+    """Raises Rejected(INVALID) for an unknown word."""
+    if text not in known:
+        raise invalid(f'unsupported {what} "{text}": use {" or ".join(known)}')
+    return text
+
+
+def invalid(words: str) -> Rejected:
+    return Rejected(Reason.INVALID, words)
+
+
+def _codec(given: Mapping[str, str]) -> Codec:
+    name = one_of(given.get("compression", "gzip"), _LEVELS_MAX, "compression type")
+    level = _number(given.get("compression-level", ""), "compression-level", _LEVELS_MAX[name])
+    return Codec(name=name, level=level, is_forced=bool(flag(given, "force-compression")))
+
+
+def _number(text: str, name: str, highest: int) -> int | None:
+    if text and not (regexp.fullmatch(r"[0-9]{1,12}", text) and int(text) <= highest):
+        raise invalid(f"invalid {name}: {text} is not a number from 0 to {highest}")
+    return int(text) if text else None

@@ -1,0 +1,75 @@
+"""Images that work for the builder: frontends, and scanners that write an SBOM.
+
+Both are found like a base image, so a named context can replace them. The functions ask questions like the Dockerfile
+frontend (dockerfile/interface.py). Source: moby/buildkit docs/attestations/sbom-protocol.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.image.manifest import parse_image_config
+from engine.builder.documents.outputs import invalid
+from engine.dockerfile.contexts import Contexts, NamedContext
+from engine.dockerfile.interface import Asking, Request
+from engine.dockerfile.steps import Graft, Output, Step, assemble, named
+from engine.dockerfile.syntax.errors import Fault
+from engine.llb.graph import Graph
+from engine.llb.operations import NONE, Exec, Mount, MountType, Process
+
+SPDX = "https://spdx.dev/Document"
+SCANNER = "docker/buildkit-syft-scanner:stable-1"
+_CORE, _EXTRAS, _DESTINATION = "/run/src/core/sbom", "/run/src/extras", "/run/out/"
+
+
+class Program(msgspec.Struct, frozen=True, kw_only=True):
+    """graph: of its root file system."""
+
+    graph: Graph
+    config: ContainerConfig
+
+
+def find_program(request: Request, name: str) -> Asking[Program]:
+    """Return an image for the engine's platform. Raises Rejected."""
+    contexts, mode = Contexts(request), request.options.get("image-resolve-mode", "default")
+    try:
+        context = contexts.find(name, request.platform)
+        context = context or NamedContext(name=name, label=name, value=f"docker-image://{name}")
+        loaded = yield from contexts.load(context, request.platform, "pull" if mode == "pull" else "default", ("/",))
+        graph = assemble(loaded.output)
+    except Fault as fault:
+        raise invalid(f"failed to resolve source metadata for {name}: {fault.message}") from fault
+    return Program(graph=graph, config=parse_image_config(loaded.config).config if loaded.config else ContainerConfig())
+
+
+def scan(
+    request: Request, parameters: Mapping[str, str], platform: str, result: Graph, extras: Mapping[str, Graph]
+) -> Asking[Graph]:
+    """Return the graph of a folder with an in-toto statement for each tree. parameters: of `--attest type=sbom`.
+    extras: stages and contexts to scan besides the result, by name. Raises Rejected."""
+    name = parameters.get("generator") or SCANNER
+    scanner = yield from find_program(request, name)
+    args = (*(scanner.config.entrypoint or ()), *(scanner.config.cmd or ()))
+    if not args:
+        raise invalid(f"scanner {name} does not have cmd")
+    variables = {"DESTINATION": _DESTINATION, "SOURCE": _CORE} | ({"SOURCE_EXTRAS": _EXTRAS} if extras else {})
+    variables |= {key: value for key, value in parameters.items() if key not in ("type", "generator")}
+    env = (*(scanner.config.env or ()), *(f"BUILDKIT_SCAN_{key}={value}" for key, value in variables.items()))
+    trees = {_CORE: result} | {f"{_EXTRAS}/sbom-{key}": graph for key, graph in extras.items()}
+    mounts = (
+        Mount(dest="/"),
+        Mount(dest="/tmp", input=NONE, output=NONE, type=MountType.TMPFS),  # noqa: S108 - in the scanner's root
+        Mount(dest=_DESTINATION, input=NONE, output=1),
+        *(Mount(dest=path, input=number, output=number + 1, readonly=True) for number, path in enumerate(trees, 1)),
+    )
+    metadata = named(f"[{platform}] generating sbom using {name}")
+    step = Step(
+        operation=Exec(process=Process(args=args, env=env, cwd=scanner.config.working_dir or "/"), mounts=mounts),
+        sources=tuple(Output(Graft(graph)) for graph in (scanner.graph, *trees.values())),
+        platform=request.platform,
+        metadata=msgspec.structs.replace(metadata, ignore_cache=request.options.get("no-cache") == ""),
+    )
+    return assemble(Output(step, 1))

@@ -1,0 +1,250 @@
+"""SLSA provenance: from which sources, and with which request, a result was built.
+
+`mode=min` has no values of arguments and labels, and no names of secrets. `mode=max` has them, with the graph and the
+Dockerfile. Source: slsa.dev/provenance v0.2 and v1; moby/buildkit docs/attestations/slsa-definitions.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.values.image.reference import parse
+from engine.builder.documents.manifests import Attestation, Json, digest_set, package_url, present
+from engine.builder.documents.outputs import flag, invalid, one_of
+from engine.builder.documents.redaction import ARGUMENT
+from engine.dockerfile.interface import DOCKERFILE, DOCKERFILE_VERSION
+from engine.dockerfile.platforms import spelled
+from engine.gocompat import regexp
+from engine.gocompat.rfc3339 import fixed_time_of
+from engine.llb.graph import Graph, Vertex
+from engine.llb.operations import Exec, FileAction, Network, Platform, SecretOptions, SecretVariable, Source, User
+from engine.printable import without_credentials
+
+_TYPE_V02 = "https://mobyproject.org/buildkit@v1"
+_TYPE_V1 = "https://github.com/moby/buildkit/blob/master/docs/attestations/slsa-definitions.md"
+_NOT_ARGUMENTS = regexp.compile(
+    r"cgroup-parent|image-resolve-mode|platform|cache-imports|context|filename"
+    r"|(attest|vcs|local-sessionid|sharedkey|input-metadata):.*"
+)
+"""Options that describe the client's machine, or that have a field of their own."""
+_GO_NAMES = {
+    "process": "meta", "type": "mountType", "tmpfs": "TmpfsOpt", "cache": "cacheOpt", "secret": "secretOpt",
+    "ssh": "SSHOpt", "id": "ID", "secret_env": "secretenv", "attributes": "attrs", "by_id": "byID",
+    "remove_mount_stubs": "removeMountStubsRecursive", "dir_contents": "dirCopyContents", "parents": "makeParents",
+    "unpack": "attemptUnpackDockerCompatibility", "create_dest": "createDestPath", "wildcard": "allowWildcard",
+    "empty_wildcard": "allowEmptyWildcard", "include": "include_patterns", "exclude": "exclude_patterns",
+    "always_replace": "alwaysReplaceExistingDestPaths", "mode_text": "modeStr", "required": "required_paths",
+    "allow_missing": "allowNotFound", "ulimits": "ulimit", "architecture": "Architecture", "os": "OS",
+    "variant": "Variant", "source": "sourceIndex",
+}  # fmt: skip
+"""Fields whose names in BuildKit's JSON are not ours in camel case."""
+_LEFT_OUT = ("proxy_env", "local.session", "local.unique", "oci.session")
+
+
+class Parameters(msgspec.Struct, frozen=True, kw_only=True):
+    """Of `--attest type=provenance`. is_whole: `mode=max`. is_complete: fail if a source has no digest."""
+
+    is_whole: bool = False
+    version: str = "v1"
+    builder: str = ""
+    is_reproducible: bool = False
+    is_complete: bool = False
+    is_default: bool = False
+    file: str = "provenance.json"
+
+
+class Invocation(msgspec.Struct, frozen=True, kw_only=True):
+    """The build of one graph. sources: each with the digest of what it was then, "" for files of the client. host: the
+    engine's platform. Times in ns."""
+
+    build_id: str
+    frontend: str
+    options: Mapping[str, str]
+    graph: Graph
+    sources: tuple[tuple[Vertex, str], ...]
+    host: Platform
+    started_at: int
+    finished_at: int
+
+
+def parameters_of(given: Mapping[str, str]) -> Parameters:
+    """Raises Rejected(INVALID)."""
+    if flag(given, "capture-usage"):
+        raise invalid("provenance with capture-usage is not supported")
+    return Parameters(
+        is_whole=one_of(given.get("mode", "max"), ("min", "max", "full"), "provenance mode") != "min",
+        version=one_of(given.get("version", "v1"), ("v0.2", "v1"), "provenance SLSA version"),
+        builder=given.get("builder-id", ""),
+        is_reproducible=bool(flag(given, "reproducible")),
+        is_complete=bool(flag(given, "complete-materials")),
+        is_default=bool(flag(given, "inline-only")),
+        file=given.get("filename", "provenance.json"),
+    )
+
+
+def provenance(invocation: Invocation, asked: Parameters) -> Attestation:
+    """Raises Rejected(INVALID) if complete materials were demanded in vain."""
+    facts = _Facts(invocation, asked)
+    if asked.is_complete and facts.folders:
+        raise invalid(f"provenance materials are incomplete: local sources {', '.join(facts.folders)}")
+    return Attestation(
+        predicate_type=f"https://slsa.dev/provenance/{asked.version}",
+        predicate=msgspec.json.encode(facts.as_v1() if asked.version == "v1" else facts.as_v02()),
+        file=asked.file,
+        is_default=asked.is_default,
+    )
+
+
+class _Facts:
+    """What both versions say, in different places."""
+
+    def __init__(self, run: Invocation, asked: Parameters) -> None:
+        self._run, self._asked = run, asked
+        uris = [(_uri(vertex, digest), digest) for vertex, digest in run.sources]
+        self.folders = sorted({uri.removeprefix("local://") for uri, _ in uris if uri.startswith("local://")})
+        self._digests = dict(sorted((one for one in uris if one[1]), key=lambda one: (one[0][:4] != "pkg:", one)))
+        self._execs = [one.operation for one in run.graph.vertices.values() if isinstance(one.operation, Exec)]
+        self._options = {name: without_credentials(value) for name, value in run.options.items()}
+        self._hidden = {name for name in run.options if not asked.is_whole and name.startswith((ARGUMENT, "label:"))}
+        self._language = present(dockerfileVersion=run.frontend == DOCKERFILE and DOCKERFILE_VERSION)
+        self._has_request = bool(run.frontend) and not self._hidden
+        self._is_hermetic = not self.folders and all(one.network == Network.NONE for one in self._execs)
+        self._steps: dict[str, str] = {digest: f"step{number}" for number, digest in enumerate(run.graph.vertices)}
+
+    def as_v1(self) -> Json:
+        definition = present(
+            buildType=_TYPE_V1,
+            resolvedDependencies=self._materials(),
+            externalParameters={"configSource": self._config_source("path"), "request": self._request()},
+            internalParameters=present(
+                buildConfig=self._build_config(), builderPlatform=spelled(self._run.host), **self._language
+            ),
+        )
+        metadata = {
+            "invocationId": self._run.build_id,
+            "startedOn": fixed_time_of(self._run.started_at),
+            "finishedOn": fixed_time_of(self._run.finished_at),
+            "buildkit_metadata": self._extension(),
+            "buildkit_completeness": {"request": self._has_request, "resolvedDependencies": not self.folders},
+            **present(buildkit_hermetic=self._is_hermetic, buildkit_reproducible=self._asked.is_reproducible),
+        }
+        details = {"builder": {"id": self._asked.builder}, "metadata": metadata}
+        return {"buildDefinition": definition, "runDetails": details}
+
+    def as_v02(self) -> Json:
+        return present(
+            builder={"id": self._asked.builder},
+            buildType=_TYPE_V02,
+            materials=self._materials(),
+            invocation={
+                "configSource": self._config_source("entryPoint"),
+                "parameters": self._request(),
+                "environment": {"platform": spelled(self._run.host), **self._language},
+            },
+            buildConfig=self._build_config(),
+            metadata={
+                "buildInvocationID": self._run.build_id,
+                "buildStartedOn": fixed_time_of(self._run.started_at),
+                "buildFinishedOn": fixed_time_of(self._run.finished_at),
+                "completeness": {"parameters": self._has_request, "environment": True, "materials": not self.folders},
+                "reproducible": self._asked.is_reproducible,
+                f"{_TYPE_V02}#metadata": self._extension(),
+                f"{_TYPE_V02}#hermetic": self._is_hermetic,
+            },
+        )
+
+    def _materials(self) -> list[Json]:
+        return [{"uri": uri, "digest": digest_set(digest)} for uri, digest in self._digests.items()]
+
+    def _config_source(self, path_field: str) -> Json:
+        uri = self._options.get("context", "")
+        digest = self._digests.get(_without_folder(uri))
+        return present(uri=uri, digest=digest and digest_set(digest), **{path_field: self._options.get("filename")})
+
+    def _request(self) -> Json:
+        shown = [name for name in self._options if name not in self._hidden and not _NOT_ARGUMENTS.fullmatch(name)]
+        execs = self._execs if self._asked.is_whole else []
+        mounts = [mount for one in execs for mount in one.mounts]
+        return present(
+            frontend=self._run.frontend,
+            args={name: self._options[name] for name in sorted(shown)},
+            secrets=_ids([*(mount.secret for mount in mounts), *(each for one in execs for each in one.secret_env)]),
+            ssh=_ids(mount.ssh for mount in mounts),
+            locals=[{"name": name} for name in self.folders],
+        )
+
+    def _build_config(self) -> Json:
+        graph = self._run.graph
+        if not self._asked.is_whole or graph.result is None:
+            return {}
+        steps = [
+            present(
+                id=self._steps[digest],
+                op=present(Op={type(one.operation).__name__.lower(): _go(one.operation)}, platform=_go(one.platform)),
+                inputs=[f"{self._steps[each.digest]}:{each.index}" for each in one.inputs],
+            )
+            for digest, one in graph.vertices.items()
+        ]
+        result = f"{self._steps[graph.result.digest]}:{graph.result.index}"
+        steps.append({"id": f"step{len(steps)}", "op": {"Op": {}}, "inputs": [result]})
+        return {"llbDefinition": steps, "digestMapping": self._steps}
+
+    def _extension(self) -> Json:
+        graph = self._run.graph if self._asked.is_whole else Graph()
+        source = present(
+            locations={self._steps[digest]: {"locations": _go(places)} for digest, places in graph.locations.items()},
+            infos=[present(filename=one.filename, language=one.language, data=one.data) for one in graph.files],
+        )
+        vcs = {name[4:]: value for name, value in self._options.items() if name.startswith("vcs:") and value}
+        return present(vcs=vcs, source=source)
+
+
+def _uri(vertex: Vertex, digest: str) -> str:
+    source = vertex.operation
+    assert isinstance(source, Source), "materials are sources"
+    kind, _, name = source.identifier.partition("://")
+    if kind in ("docker-image", "oci-layout"):
+        image = parse(name)
+        image = replace(image, digest="") if image.tag and image.digest == digest else image
+        return package_url(image, vertex.platform, kind.partition("-")[0])
+    if kind == "git":
+        address, mark, fragment = name.partition("#")
+        url = source.attributes.get("git.fullurl") or f"https://{address}"
+        return without_credentials(_without_folder(url + mark + fragment))
+    return without_credentials(source.identifier)
+
+
+def _without_folder(url: str) -> str:
+    """Return `repository#reference` of `repository#reference:folder`."""
+    address, _, fragment = url.partition("#")
+    return f"{address}#{fragment.partition(':')[0]}".removesuffix("#")
+
+
+def _ids(used: Iterable[SecretOptions | SecretVariable | None]) -> list[Json]:
+    optional: dict[str, bool] = {}
+    for one in (each for each in used if each is not None):
+        name = one.id or "default"
+        optional[name] = one.optional and optional.get(name, True)
+    return [present(id=name, optional=optional[name]) for name in sorted(optional)]
+
+
+def _go(value: object) -> object:
+    """Return a part of a graph as Go encodes it in JSON."""
+    if isinstance(value, tuple):
+        return [_go(each) for each in value]
+    if isinstance(value, Mapping):
+        return {name: _go(each) for name, each in value.items() if name not in _LEFT_OUT}
+    if not isinstance(value, msgspec.Struct):
+        return without_credentials(value) if isinstance(value, str) else value
+    fields = {
+        _GO_NAMES.get(name) or regexp.sub(r"_(.)", lambda match: match[1].upper(), name): _go(each)
+        for name, each in msgspec.structs.asdict(value).items()
+        if each and name not in _LEFT_OUT
+    }
+    if isinstance(value, FileAction):
+        numbers = {name: fields.pop(name, 0) for name in ("input", "secondaryInput", "output")}
+        return {**numbers, "Action": fields}
+    return {"User": fields} if isinstance(value, User) else fields

@@ -1,0 +1,1 @@
+"""Turns the result of a build into images, archives or files."""

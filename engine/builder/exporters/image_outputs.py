@@ -1,0 +1,177 @@
+"""Results as images with manifests: in the engine's store, in a registry, or as an OCI layout for the client.
+
+Manifests name compressed layers, and compressing takes time. An image that only stays here therefore gets no manifest,
+unless it needs one for its platforms, attestations or annotations (docs/design/build.md, "Outputs").
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command
+from engine.aggregates.image.image import AddImage, ImageState, RecordCompressedLayer, RecordIndex, with_blobs
+from engine.aggregates.values.image.descriptor import GZIP, codec_of
+from engine.builder.cache.stores import ClientStore, closed_after
+from engine.builder.documents.manifests import Attestation, Image, Layout, entry, platform_json
+from engine.builder.documents.outputs import STORED, Output
+from engine.builder.exporters.image import Packed, Product
+from engine.builder.results import Build, Shown, together
+from engine.builder.service import Builds
+from engine.drivers.interfaces.build_trees import is_layer
+from engine.drivers.interfaces.storage import LoadedLayer, SavedImage, SavedIndex
+from engine.gocompat.rfc3339 import NS, fixed_time_of
+from engine.operations.image.additions import Belonging
+from engine.operations.image.push_targets import Target
+from engine.planning.image.requests import PushRequest
+
+DIGEST, CONFIG_DIGEST = "containerimage.digest", "containerimage.config.digest"
+
+
+class Built(msgspec.Struct, frozen=True, kw_only=True):
+    """All results of a build. attestations: for each product. by_platform: the client wants an index, or a folder for
+    each platform, even of one product."""
+
+    products: tuple[Product, ...]
+    attestations: tuple[tuple[Attestation, ...], ...]
+    by_platform: bool
+
+
+class ImageOutput:
+    """One output of one build."""
+
+    def __init__(self, builds: Builds, build: Build, output: Output) -> None:
+        self._builds = builds
+        self._build = build
+        self._output = output
+        self._names = () if output.by_digest else output.names
+        self._is_special = bool(output.annotations or output.oci_types or output.codec != GZIP)
+        """Whether the manifest differs from the one that `docker push` would write."""
+
+    async def write(self, built: Built, *, is_last: bool) -> Mapping[str, str]:
+        """Return the fields for the client's response. is_last: the build ends with it. Raises Rejected, PortError."""
+        output, exporters = self._output, self._builds.exporters
+        products = [self._timed(product) for product in built.products]
+        with_default = output.with_provenance and output.oci_types is not False
+        is_index = built.by_platform or any(
+            with_default or not one.is_default for each in built.attestations for one in each
+        )
+        named = {"image.name": ",".join(map(str, output.names))} if output.names else {}
+        if output.kind in STORED and not (is_index or output.push or self._is_special):
+            image_id = await exporters.to_image(self._build, products[0], self._names, is_last=is_last)
+            return named | {DIGEST: image_id, CONFIG_DIGEST: image_id}
+        title = "exporting to image" if output.kind in STORED else f"exporting to {output.kind} image format"
+        async with self._build.showing(title, self._builds.clock) as shown:
+            with shown.action("exporting layers"):
+                packed = [await exporters.pack_image(self._build, product) for product in products]
+                images = [await self._compressed(*each) for each in zip(packed, built.attestations, strict=True)]
+            layout = Layout(images, output, is_index=is_index)
+            with shown.action(f"exporting manifest{' list' * is_index} {layout.top.digest}"):
+                for blob, body in layout.documents.items():
+                    await self._builds.content.add(body, blob.media_type, self._build.hold)
+            if output.kind in STORED:
+                await self._store(layout, packed, shown)
+            else:
+                with shown.action("sending tarball" if output.as_tar else "sending blobs"):
+                    await self._send(layout, packed)
+        platform = None if is_index else platform_json(images[0].platform)
+        top = msgspec.json.encode(entry(layout.top, annotations=layout.annotations, platform=platform))
+        response = named | {DIGEST: layout.top.digest, "containerimage.descriptor": base64.b64encode(top).decode()}
+        return response | ({CONFIG_DIGEST: images[0].config.digest} if len(images) == 1 else {})
+
+    def _timed(self, product: Product) -> Product:
+        epoch_s = self._output.epoch(product.image.epoch_s)
+        latest_s = epoch_s if self._output.rewrite_times else None
+        return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s)
+
+    async def _compressed(self, packed: Packed, attestations: tuple[Attestation, ...]) -> Image:
+        compress = partial(self._builds.images.compression.encoded, codec=self._output.codec, hold=self._build.hold)
+        layers = await together(compress, [layer.blob for layer in packed.layers])
+        platform, latest_s = packed.product.image.platform, packed.product.latest_s
+        own = [blob for part, blob in zip(packed.product.tree, layers, strict=True) if not is_layer(part)]
+        return Image(
+            platform=platform,
+            config=packed.config,
+            layers=tuple(layers),
+            attestations=attestations,
+            rewritten={} if latest_s is None else dict.fromkeys(own, latest_s),
+        )
+
+    # -- the store and registries --------------------------------------------------------------------------------------
+
+    async def _store(self, layout: Layout, packed: Sequence[Packed], shown: Shown) -> None:
+        """All platforms are added in one transaction. The names belong to the one that fits the host best."""
+        build, additions = self._build, self._builds.images.additions
+        adds = [await self._builds.exporters.stacked(build, one) for one in packed]
+        if layout.index is None and self._is_special:
+            adds = [replace(adds[0], manifest=layout.top, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
+        best = min(range(len(adds)), key=lambda number: additions.rank(adds[number].platform))
+        belonging = Belonging(index=layout.top, manifest=layout.manifests[best], manifests={}) if layout.index else None
+        first = [command for number, add in enumerate(adds) for command in self._commands(layout, number, add)]
+        await additions.add(adds[best], cause=build.cause, names=self._names, first=first, belonging=belonging)
+        build.images += [add.image_id for add in adds]
+        shown.done(f"naming to {name}" for name in self._names)
+        states = [
+            ImageState(image_id=add.image_id, config=add.config, layers=with_blobs(add.layers, image.layers))
+            for add, image in zip(adds, layout.images, strict=True)
+        ]
+        target = Target(
+            named=states[best],
+            images=tuple(zip(states, layout.manifests, strict=True)),
+            index=layout.index,
+            attestations=tuple(filter(None, layout.attestations)),
+        )
+        for name in self._output.names if self._output.push else ():
+            request = PushRequest(reference=name, credentials=await self._builds.sources.credentials(build, name))
+            with shown.action(f"pushing manifest for {name}@{layout.top.digest}"):
+                await self._builds.images.push(request, shown.transfer, build.cause, target)
+
+    def _commands(self, layout: Layout, number: int, add: AddImage) -> list[Command]:
+        """Return the commands that add an image, and keep the blobs with which it can be pushed later."""
+        blobs = layout.images[number].layers
+        commands: list[Command] = [add]
+        if self._output.codec == GZIP:
+            commands += [
+                RecordCompressedLayer(image_id=add.image_id, layer=layer.blob.digest, blob=blob)
+                for layer, blob in zip(add.layers, blobs, strict=True)
+                if codec_of(layer.blob) == "uncompressed"
+            ]
+        if layout.index is not None:
+            member = RecordIndex(image_id=add.image_id, index=layout.index, manifest=layout.manifests[number])
+            commands.append(replace(member, layers=blobs, attestations=layout.attestations[number]))
+        return commands
+
+    # -- the client ----------------------------------------------------------------------------------------------------
+
+    async def _send(self, layout: Layout, packed: Sequence[Packed]) -> None:
+        builds, epoch_s = self._builds, packed[0].product.image.epoch_s
+        created_at = builds.clock.now_ns() if epoch_s is None else epoch_s * NS
+        layout.annotations.setdefault("org.opencontainers.image.created", f"{fixed_time_of(created_at)[:19]}Z")
+        if not self._output.as_tar:
+            store = ClientStore(await builds.sessions.get(self._build.session), "export")
+            blobs = [*layout.documents, *(blob for image in layout.images for blob in (image.config, *image.layers))]
+            await together(partial(builds.content.send, store), {blob.digest: blob for blob in blobs}.values())
+            return
+        names = tuple(map(str, self._names))
+        images = [
+            SavedImage(
+                config=image.config,
+                manifest=manifest,
+                layers=tuple(
+                    LoadedLayer(diff_id=layer.diff_id, blob=blob)
+                    for layer, blob in zip(one.layers, image.layers, strict=True)
+                ),
+                references=() if layout.index else names,
+                part=layout.index is not None,
+                annotations=layout.annotations,
+            )
+            for image, manifest, one in zip(layout.images, layout.manifests, packed, strict=True)
+        ]
+        attestations = tuple(blob for blobs in layout.attestations for blob in blobs)
+        index = SavedIndex(index=layout.top, references=names, blobs=attestations, annotations=layout.annotations)
+        async with closed_after(builds.archives.save(images, [index] if layout.index else [])) as chunks:
+            await builds.sessions.send_stream(self._build, chunks, self._output.number)

@@ -1,0 +1,434 @@
+"""`LLBBridge`: the calls with which a client, or the image of a frontend, decides what a build is to build.
+
+A bridge belongs to one caller in one build, and knows only the references that it gave out. It offers nothing that a
+Dockerfile could not do: graphs are solved with the build's entitlements, and there are no interactive containers.
+Source: moby/buildkit frontend/gateway/gateway.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+
+import trio
+
+from engine.aggregates.values.ids import Digest
+from engine.builder.cache.transfers import CacheTransfers
+from engine.builder.documents.frontend_results import refs_of, result_of
+from engine.builder.documents.outputs import Exporter, attestations_of, invalid
+from engine.builder.documents.programs import SPDX, scan
+from engine.builder.progress import Warned
+from engine.builder.results import Build, Once, together
+from engine.builder.server.requests import REQUEST_BYTES_MAX, decoded, read_graph, read_request
+from engine.builder.server.statuses import status_of_failure
+from engine.builder.service import Builds
+from engine.builder.session.policy_sessions import check_meta_request, remote_meta
+from engine.builder.session.sessions import bare_id, check_named, is_named
+from engine.builder.solver.gateway import run_frontend
+from engine.builder.solver.solver import Failed
+from engine.builder.sources.sources import IMAGE, LAYOUT, REMOTE, layout_of
+from engine.concurrency.bulkhead import Bulkhead
+from engine.dockerfile.frontend import is_own
+from engine.dockerfile.interface import (
+    DOCKERFILE,
+    BuiltImage,
+    DockerfileError,
+    ExternalFrontend,
+    ImageQuery,
+    LintWarning,
+    Request,
+    ResolvedImage,
+    Unresolved,
+)
+from engine.drivers.interfaces.build_trees import Tree
+from engine.errors import PortError, Reason, Rejected
+from engine.llb.graph import Graph, Range, SourceFile, to_definition, with_sources
+from engine.llb.operations import Exec, Platform, Source, Stat
+from engine.llb.source_policy import NotAnImageError, Policy, checked, read_policies
+from engine.rpc import grpc
+from engine.rpc.grpc import Call, Status
+from engine.rpc.messages import encode, sorted_dict, to_message, to_value
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
+
+_bugs = Bulkhead("a call of a BuildKit client")
+GATEWAY = "gateway.v0"
+"""Runs the frontend in the option `source`."""
+BUNDLE = 1
+"""The kind of attestation that is a folder of statements."""
+FRONTENDS_MAX = 16
+"""Images of frontends that run at once in one build: they can call each other."""
+_VERTEX_BYTES = 2 << 10
+GRAPH_BYTES_MAX = 256 << 20
+"""Of all graphs to which one build has references."""
+FRONTEND_CAPABILITIES = (
+    "solve.base resolveimage resolveimage.resolvemode readfile return returnmap proto.refarray "
+    "reference.output frontend.inputs frontend.caps gateway.solve.metadata gateway.solve.evaluate gateway.evaluate "
+    "gateway.warnings source.metaresolver readdir statfile importcaches reference.attestations"
+).split()
+GRAPH_CAPABILITIES = (
+    "source.image source.image.resolvemode source.local source.local.unique source.local.sessionid "
+    "source.local.includepatterns source.local.followpaths source.local.excludepatterns source.local.sharedkeyhint "
+    "source.http source.http.checksum source.http.perm soruce.http.uidgid "
+    "exec.meta.base exec.meta.network exec.meta.proxyenv exec.meta.setsdefaultpath exec.meta.security exec.meta.ulimit "
+    "exec.meta.cgroup.parent exec.meta.linux.resources exec.mount.bind exec.mount.bind.readwrite-nooutput "
+    "exec.mount.cache exec.mount.cache.sharing exec.mount.selector exec.mount.tmpfs exec.mount.tmpfs.size "
+    "exec.mount.secret exec.mount.ssh exec.cgroup exec.secretenv exec.validexitcode file.base file.rm.wildcard "
+    "file.copy.includeexcludepatterns file.copy.requiredpaths file.copy.alwaysreplaceexistingdestpaths "
+    "file.copy.modestring file.symlink.create constraints platform meta.ignorecache meta.description "
+    "mergeop diffop exporter.multiple exporter.image.annotations exporter.image.attestations "
+    "exporter.sourcedateepoch source.ocilayout source.buildop.llbfilename source.local.differ source.policy "
+    "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "
+    "source.git.checksum source.git.skipsubmodules source.git.mtime source.http.auth source.http.header "
+    "source.image.checksum passthroughop "
+    "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3"
+).split()
+"""buildx drops a cache silently unless its type is named here. With `cache.s3` it passes on the engine's refusal.
+`soruce` is BuildKit's spelling."""
+
+
+class Bridge:
+    """inputs: graphs by name, for the caller. is_image: the caller is a frontend's image, and not the client."""
+
+    def __init__(self, builds: Builds, build: Build, inputs: Mapping[str, bytes], *, is_image: bool = False) -> None:
+        self._is_image = is_image
+        self._builds = builds
+        self._build = build
+        self._inputs = inputs
+        self._graphs: dict[str, Graph] = {}
+        """By reference. A graph is solved when its files are needed."""
+        self._returned: Once[pb.ReturnRequest] = Once()
+        self._is_open = trio.Event()
+        self._is_closed = False
+        self._calls: dict[trio.CancelScope, trio.Event] = {}
+        self._reading = trio.CapacityLimiter(4)
+
+    async def result_of(self, request: pb.SolveRequest) -> pb.Result:
+        """Return what to export: the client's graph, a frontend's result, or the one that the client returns."""
+        self._is_open.set()
+        if request.HasField("definition"):
+            return pb.Result(ref=self._refer(await self._graph(request.definition)))
+        if request.frontend:
+            return await self._frontend(request.frontend, request.frontend_attributes, request.frontend_inputs)
+        return _returned(await self._returned.get())
+
+    def reads_from(self, session_id: str) -> bool:
+        """Return whether the build may read from this session of another build."""
+        return bare_id(session_id) in self._build.named_sessions
+
+    def graph_of(self, ref: str) -> Graph:
+        """Return an empty graph for "". Raises Rejected(NOT_FOUND)."""
+        if ref and ref not in self._graphs:
+            raise Rejected(Reason.NOT_FOUND, f"no such ref: {ref}")
+        return self._graphs.get(ref, Graph())
+
+    async def scanned(
+        self, image: BuiltImage, options: Mapping[str, str], parameters: Mapping[str, str]
+    ) -> pb.Attestation:
+        """Return the SBOM of an image, which is not solved yet."""
+        request = Request(options=options, session=self._build.session, platform=self._builds.host)
+        scanning = scan(request, parameters, image.id, image.graph, image.scanned)
+        ref = self._refer(await self._builds.frontend.answer(self._build, scanning))
+        return pb.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
+
+    async def answer(self, call: Call) -> bytes | None:
+        """Serve a call of one of METHODS. Raises Status, Rejected, PortError or Failed."""
+        scope = trio.CancelScope()
+        self._calls[scope] = trio.Event()
+        try:
+            with scope:
+                if not self._is_closed:
+                    await self._is_open.wait()
+                    return await METHODS[call.method](self, call)
+        finally:
+            self._calls.pop(scope).set()
+        raise Status(grpc.CANCELLED, "the build has ended")
+
+    async def aclose(self) -> None:
+        """End all calls before the build ends, because what they hold is released then."""
+        self._is_closed = True
+        with trio.CancelScope(shield=True):
+            for scope, ended in list(self._calls.items()):
+                scope.cancel()
+                await ended.wait()
+
+    # -- frontends -----------------------------------------------------------------------------------------------------
+
+    async def _frontend(self, frontend: str, options: Mapping[str, str], inputs: Mapping[str, bytes]) -> pb.Result:
+        options, inputs = sorted_dict(options), sorted_dict(inputs)
+        build, source = self._build, options.get("source", "")
+        if frontend not in (DOCKERFILE, GATEWAY):
+            raise invalid(f"invalid frontend: {frontend}")
+        if not all(inputs.values()):
+            raise invalid("invalid nil input definition to definition op")
+        graphs = {name: await self._graph(body) for name, body in inputs.items()}
+        request = Request(options=options, session=build.session, platform=self._builds.host, inputs=graphs)
+        if not self._is_image:
+            build.frontend, build.options = frontend, options
+        self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
+        names = [name for name in options.get("cache-from", "").split(",") if name]
+        await self._import([Exporter(type="registry", attributes={"ref": name}) for name in names])
+        if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
+            return await self._external(request, inputs)
+        outcome = await self._builds.frontend.run(build, request)
+        if isinstance(outcome, ExternalFrontend):
+            return await self._forward(outcome, inputs)
+        sbom = attestations_of(options).get("sbom")
+        result = result_of(outcome, self._refer)
+        if sbom is not None:
+            for image in outcome.images:
+                result.attestations[image.id].attestations.append(await self.scanned(image, options, sbom))
+        return result
+
+    async def _forward(self, frontend: ExternalFrontend, inputs: Mapping[str, bytes]) -> pb.Result:
+        """Run the frontend that a Dockerfile names. If it cannot be started, the error shows that line."""
+        try:
+            return await self._frontend(GATEWAY, frontend.options, inputs)
+        except DockerfileError:
+            raise
+        except Rejected as error:
+            if frontend.directive is None or error.reason is Reason.NOT_IMPLEMENTED:
+                raise
+            raise DockerfileError(error.message, (frontend.directive.ranges,), frontend.directive.file) from error
+
+    async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> pb.Result:
+        if self._build.running_frontends >= FRONTENDS_MAX:
+            raise invalid(f"more than {FRONTENDS_MAX} frontends run at once")
+        inner = Bridge(self._builds, self._build, inputs, is_image=True)
+        inner._is_open.set()
+        serve = grpc.server(dict.fromkeys(METHODS, inner.answer), status_of)
+        self._build.running_frontends += 1
+        try:
+            exit_code = await run_frontend(self._builds, self._build, request, serve)
+        finally:
+            self._build.running_frontends -= 1
+        result = _returned(said) if (said := inner._returned.settled) else None
+        if exit_code or result is None:
+            words = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
+            raise PortError("build", words)
+        self._graphs |= inner._graphs
+        return result
+
+    async def _import(self, places: Sequence[Exporter]) -> None:
+        """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
+        if not self._is_image:
+            await CacheTransfers(self._builds, self._build).load(places)
+
+    async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
+        """Read a graph of the caller, apply its policies for this graph, and admit the sessions that it names."""
+        graph = await read_graph(definition)
+        if policies:
+            graph = await decoded(definition, partial(with_sources, graph, await _allowed_sources(graph, policies)))
+        sources = (one.operation for one in graph.vertices.values() if isinstance(one.operation, Source))
+        self._admit_sessions(one.attributes.get(key, "") for one in sources for key in ("local.session", "oci.session"))
+        return graph
+
+    def _admit_sessions(self, session_ids: Iterable[str]) -> None:
+        """A session serves the files of its client, so only the client may name one. A frontend's image is refused at
+        once, because the client might pass its graph on to another build."""
+        for session_id in session_ids:
+            if self._is_image:
+                check_named(self._build, session_id)
+            elif not is_named(self._build, session_id):
+                self._build.named_sessions.add(bare_id(session_id))
+
+    def _refer(self, graph: Graph) -> pb.Ref:
+        """Return a reference with which the caller can name the result of a graph."""
+        if graph.result is None:
+            return pb.Ref()
+        processes = (one.operation.process for one in graph.vertices.values() if isinstance(one.operation, Exec))
+        allowed = ("", self._build.options.get("cgroup-parent", ""))
+        if self._is_image and any(one and one.cgroup_parent not in allowed for one in processes):
+            raise Rejected(Reason.FORBIDDEN, "only the client may choose a cgroup parent")
+        ref = pb.Ref(id=self._builds.new_id(), definition=to_definition(graph))
+        self._build.graph_bytes += len(ref.definition) + _VERTEX_BYTES * len(graph.vertices)
+        if self._build.graph_bytes > GRAPH_BYTES_MAX:
+            raise invalid(f"the graphs of the build are larger than {GRAPH_BYTES_MAX} bytes")
+        self._graphs[ref.id] = graph
+        return ref
+
+    async def _tree(self, ref: str) -> Tree:
+        return await self._builds.solver.solve(self._build, self.graph_of(ref))
+
+    # -- calls ---------------------------------------------------------------------------------------------------------
+
+    async def _ping(self, call: Call) -> bytes:
+        return pong(self._builds)
+
+    async def _solve(self, call: Call) -> bytes:
+        request = await read_request(call, pb.BridgeSolveRequest)
+        policies = _read_policies(request.policies)
+        if request.frontend and any(policies):
+            raise Rejected(Reason.NOT_IMPLEMENTED, "source policies for a call of another frontend are not supported")
+        await self._import([to_value(place, Exporter) for place in request.cache_imports])
+        if request.frontend:
+            result = await self._frontend(request.frontend, request.options, request.frontend_inputs)
+        else:
+            result = pb.Result(ref=self._refer(await self._graph(request.definition, policies)))
+        if request.evaluate:
+            await together(self._tree, refs_of(result).values())
+        return encode(pb.BridgeSolveResponse(result=result))
+
+    async def _return(self, call: Call) -> bytes:
+        self._returned.settle(await read_request(call, pb.ReturnRequest))
+        return b""
+
+    async def _list_inputs(self, call: Call) -> bytes:
+        return encode(pb.Inputs(definitions=self._inputs))
+
+    async def _resolve_config(self, call: Call) -> bytes:
+        asked = await read_request(call, pb.ResolveConfigRequest)
+        store = {"oci.session": asked.session, "oci.store": asked.store} if asked.store else {}
+        source = Source(identifier=f"{LAYOUT if asked.store else IMAGE}://{asked.ref}", attributes=store)
+        source = checked(source, *_read_policies(asked.policies))
+        kind, _, name = source.identifier.partition("://")
+        if kind not in (IMAGE, LAYOUT):
+            raise NotAnImageError(asked.ref, source)
+        found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
+        return encode(pb.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
+
+    async def _resolve_source(self, call: Call) -> bytes:
+        asked = await read_request(call, pb.SourceMetaRequest)
+        check_meta_request(asked)
+        source = checked(to_value(asked.source, Source), *_read_policies(asked.policies))
+        kind, _, name = source.identifier.partition("://")
+        response = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
+        if kind in (IMAGE, LAYOUT):
+            try:
+                found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
+            except NotAnImageError as error:
+                return encode(pb.SourceMetaResponse(source=to_message(error.source, llb_pb2.Source)))
+            response.source.identifier = f"{kind}://{found.reference}"
+            response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
+        elif kind in REMOTE:
+            response = remote_meta(source, await self._builds.frontend.pin(self._build, source, asked.name), asked)
+        return encode(response)
+
+    async def _image(
+        self, name: str, platform: Platform | None, mode: str, shown: str, layout: tuple[str, str] | None
+    ) -> ResolvedImage:
+        if layout:
+            self._admit_sessions([layout[0]])
+        query = ImageQuery(
+            reference=name,
+            platform=platform or self._builds.host,
+            mode=mode or "default",
+            name=shown or f"resolve image config for {name}",
+            layout=layout,
+        )
+        found = await self._builds.frontend.resolve(self._build, query)
+        if isinstance(found, Unresolved) and found.converted:
+            raise NotAnImageError(name, found.converted)
+        if isinstance(found, Unresolved):
+            raise Status(grpc.NOT_FOUND, found.message)
+        return found
+
+    async def _read_file(self, call: Call) -> None:
+        request = await read_request(call, pb.ReadFileRequest)
+        tree, part = await self._tree(request.ref), request.range
+        if part.offset < 0 or part.length < 0:
+            raise invalid(f"invalid range of {request.path}")
+        length = min(part.length or grpc.MESSAGE_BYTES_MAX, grpc.MESSAGE_BYTES_MAX)
+        async with self._reading:  # until it is sent, so that a caller that does not read cannot fill the memory
+            found = await self._builds.trees.read(tree, (request.path,), part.offset, length)
+            if request.path not in found:
+                raise Status(grpc.UNKNOWN, f"open {request.path}: no such file or directory")
+            if len(found[request.path]) == grpc.MESSAGE_BYTES_MAX:
+                raise Status(grpc.EXHAUSTED, f"{request.path} is too large for one message")
+            await call.send(encode(pb.Data(data=found[request.path])))
+
+    async def _read_directory(self, call: Call) -> None:
+        request = await read_request(call, pb.ReadDirectoryRequest)
+        tree = await self._tree(request.ref)
+        async with self._reading:
+            entries = await self._builds.trees.entries(tree, request.path, inside=True, pattern=request.pattern)
+            await call.send(await trio.to_thread.run_sync(_encode_directory, entries))
+
+    async def _stat(self, call: Call) -> bytes:
+        request = await read_request(call, pb.StatRequest)
+        (found,) = await self._builds.trees.entries(await self._tree(request.ref), request.path, inside=False)
+        return encode(pb.StatResponse(stat=to_message(found, llb_pb2.Stat)))
+
+    async def _evaluate(self, call: Call) -> bytes:
+        await self._tree((await read_request(call, pb.EvaluateRequest)).ref)
+        return b""
+
+    async def _warn(self, call: Call) -> bytes:
+        said = await read_request(call, pb.WarnRequest)
+        warning = LintWarning(
+            short=said.short.decode(errors="replace"),
+            detail="\n".join(line.decode(errors="replace") for line in said.detail),
+            url=said.url,
+            ranges=tuple(to_value(span, Range) for span in said.ranges),
+            file=to_value(said.info, SourceFile) if said.HasField("info") else None,
+        )
+        self._build.progress.show(Warned(vertex=Digest(said.digest), warning=warning, level=said.level))
+        return b""
+
+
+SERVICE = "/moby.buildkit.v1.frontend.LLBBridge"
+METHODS: Mapping[str, Callable[[Bridge, Call], Awaitable[bytes | None]]] = {
+    f"{SERVICE}/Ping": Bridge._ping,
+    f"{SERVICE}/Solve": Bridge._solve,
+    f"{SERVICE}/Return": Bridge._return,
+    f"{SERVICE}/Inputs": Bridge._list_inputs,
+    f"{SERVICE}/ResolveImageConfig": Bridge._resolve_config,
+    f"{SERVICE}/ResolveSourceMeta": Bridge._resolve_source,
+    f"{SERVICE}/ReadFile": Bridge._read_file,
+    f"{SERVICE}/ReadDir": Bridge._read_directory,
+    f"{SERVICE}/StatFile": Bridge._stat,
+    f"{SERVICE}/Evaluate": Bridge._evaluate,
+    f"{SERVICE}/Warn": Bridge._warn,
+}
+_CAPABILITIES = encode(
+    pb.Pong(
+        frontend=tuple(pb.Capability(id=name, enabled=True) for name in FRONTEND_CAPABILITIES),
+        graph=tuple(pb.Capability(id=name, enabled=True) for name in GRAPH_CAPABILITIES),
+    )
+)
+
+
+def pong(builds: Builds) -> bytes:
+    """Return the capabilities and the worker. Two protobuf messages after each other are read as one."""
+    return _CAPABILITIES + encode(pb.Pong(workers=(builds.worker(),)))
+
+
+def status_of(error: Exception) -> Status:
+    """Return the status with which a call ends after an error."""
+    if isinstance(error, Failed):
+        return status_of_failure(error.error, error.excerpts)
+    if isinstance(error, Rejected | PortError):
+        return status_of_failure(error)
+    _bugs.report(error)
+    return Status(grpc.INTERNAL, f"internal error: {error!r}")
+
+
+def _read_policies(policies: Sequence[pb.Policy]) -> tuple[Policy, ...]:
+    if sum(policy.ByteSize() for policy in policies) > REQUEST_BYTES_MAX:
+        raise invalid(f"the source policies are larger than {REQUEST_BYTES_MAX} bytes")
+    return read_policies(policies)
+
+
+async def _allowed_sources(graph: Graph, policies: Sequence[Policy]) -> dict[Digest, Source]:
+    """Return what the policies make of each source of a graph. Raises Rejected if they deny one."""
+    sources = {}
+    for digest, vertex in graph.vertices.items():
+        if isinstance(vertex.operation, Source):
+            sources[digest] = checked(vertex.operation, *policies)
+            await trio.lowlevel.checkpoint()
+    return sources
+
+
+def _returned(said: pb.ReturnRequest) -> pb.Result:
+    """Raises the Status that the caller has returned instead of a result."""
+    if said.error.code or said.error.message:
+        raise Status(said.error.code or grpc.UNKNOWN, said.error.message, encode(said.error))
+    return said.result
+
+
+def _platform(request: pb.ResolveConfigRequest | pb.SourceMetaRequest) -> Platform | None:
+    return to_value(request.platform, Platform) if request.HasField("platform") else None
+
+
+def _encode_directory(entries: Sequence[Stat]) -> bytes:
+    return encode(pb.ReadDirectoryResponse(entries=[to_message(entry, llb_pb2.Stat) for entry in entries]))

@@ -1,0 +1,255 @@
+"""BuildKit's protocol: the calls of `docker buildx build`, bake and compose on `/grpc`.
+
+A client starts a build with `Control/Solve`, which lasts as long as the build, follows `Control/Status`, and selects
+what to build with `LLBBridge`. These calls arrive in any order and name the build by the client's reference, so the
+others wait for `Solve`. Owns the running builds by reference; bridge.py and jobs.py do their work. Source:
+moby/buildkit control/control.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import aclosing
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.traceparent import EXPORT_SPANS, traceparent
+from engine.builder.cache.stores import CONTENT
+from engine.builder.progress import Progress
+from engine.builder.results import Settings
+from engine.builder.server.bridge import METHODS, SERVICE, Bridge, pong, status_of
+from engine.builder.server.history import Details
+from engine.builder.server.jobs import Job
+from engine.builder.server.requests import read_request
+from engine.builder.server.statuses import status_response
+from engine.builder.service import VERSION, Builds
+from engine.builder.solver.steps import entitlements_of
+from engine.dockerfile.interface import DOCKERFILE
+from engine.errors import PortError, Rejected
+from engine.llb.source_policy import read_policies
+from engine.planning.builder.cache_policy import CACHE_MOUNT, Prune, Record, matcher
+from engine.rpc import grpc
+from engine.rpc.grpc import Call, Status
+from engine.rpc.http2 import ByteStream, Connection, Gone, Serve
+from engine.rpc.messages import decode, encode, sorted_dict, timestamp, valid_text
+from engine.rpc.proto import buildkit_pb2 as pb
+
+STATUS_PAUSE_S = 0.1
+"""Clients draw no more often."""
+BEGIN_S = 20.0
+"""How long a call waits for the `Solve` of its build."""
+LINGER_S = 600.0
+"""How long a finished build keeps its session open for others. They read their contexts first, after their pulls."""
+
+
+class Control:
+    def __init__(self, builds: Builds) -> None:
+        self._builds = builds
+        self._progress: dict[str, Progress] = {}
+        self._bridges: dict[str, Bridge] = {}
+        """The progress and the bridge of each running build, by its reference."""
+        self._changed = trio.Event()
+
+    async def serve(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
+        """Serve one client's connection until it disconnects."""
+        await Connection(transport, self.server(cause), early).run()
+
+    def server(self, cause: Cause) -> Serve:
+        """Return the handler of a client's calls."""
+        control: dict[str, grpc.Method] = {
+            "ListWorkers": self._workers,
+            "Info": self._info,
+            "Solve": partial(self._solve, cause),
+            "Status": self._status,
+            "Session": self._session,
+            "DiskUsage": self._disk_usage,
+            "Prune": partial(self._prune, cause),
+            **self._builds.history.methods(cause),
+        }
+        methods: dict[str, grpc.Method] = {
+            **{f"/moby.buildkit.v1.Control/{name}": method for name, method in control.items()},
+            **dict.fromkeys(METHODS, self._to_bridge),
+            f"{SERVICE}/Ping": self._ping,
+            f"{CONTENT}/Info": self._builds.history.describe_blob,
+            f"{CONTENT}/List": self._builds.history.list_blobs,
+            f"{CONTENT}/Read": self._builds.history.read_blob,
+            EXPORT_SPANS: self._take_spans,
+        }
+        return grpc.server(methods, status_of)
+
+    async def _take_spans(self, call: Call) -> bytes:
+        request = await call.messages.one()
+        for read in self._builds.span_readers:
+            read(request)
+        return b""
+
+    async def _until_begun(self, ref: str) -> None:
+        """Wait until a build runs or has ended. Raises Status."""
+        if not ref:
+            raise Status(grpc.INVALID, "no build reference")
+        with trio.move_on_after(BEGIN_S):
+            while ref not in self._bridges and ref not in self._builds.history.details:
+                await self._changed.wait()
+            return
+        raise Status(grpc.NOT_FOUND, f"no such job {ref}")
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def _ping(self, call: Call) -> bytes:
+        return pong(self._builds)
+
+    async def _to_bridge(self, call: Call) -> bytes | None:
+        ref = call.metadata.get("buildkit-controlapi-buildid", "")
+        await self._until_begun(ref)
+        if ref not in self._bridges:
+            # Clients show the first error that they get, so it is that of `Solve`.
+            failure = self._builds.history.details[ref].failure or pb.Failure(
+                code=grpc.NOT_FOUND, message=f"no such job {ref}"
+            )
+            raise Status(failure.code, failure.message)
+        return await self._bridges[ref].answer(call)
+
+    # -- Control -------------------------------------------------------------------------------------------------------
+
+    async def _workers(self, call: Call) -> bytes:
+        return encode(pb.Workers(record=(self._builds.worker(),)))
+
+    async def _info(self, call: Call) -> bytes:
+        return encode(pb.Info(version=VERSION))
+
+    async def _session(self, call: Call) -> None:
+        """Serve a session inside this connection (bake, buildctl)."""
+        metadata = call.metadata
+        call.begin()
+        await self._builds.sessions.serve(
+            metadata.get("x-docker-expose-session-uuid", ""),
+            metadata.get("x-docker-expose-session-sharedkey", ""),
+            call.values("x-docker-expose-session-grpc-method"),
+            _Tunnel(call),
+        )
+
+    async def _solve(self, cause: Cause, call: Call) -> bytes:
+        """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
+        because the client closes the session when it has the answer. A failed build answers at once, any other after
+        LINGER_S at the latest."""
+        request = await read_request(call, pb.SolveRequest)
+        if trace := traceparent(call.metadata.get("traceparent", "")):
+            cause = replace(cause, correlation=trace["trace"])
+        if not request.ref or request.ref in self._progress:
+            raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
+        progress = self._progress[request.ref] = Progress()
+        details = Details(progress=progress)
+        try:
+            job = Job(self._builds, request)
+            response = await self._run(job, request, progress, cause)
+            details = Details(progress=progress, response=response, provenances=job.provenances)
+        except (Rejected, PortError) as error:
+            details = Details(
+                progress=progress, failure=pb.Failure(code=status_of(error).code, message=valid_text(error.message))
+            )
+            raise
+        finally:
+            self._progress.pop(request.ref).end()
+            self._bridges.pop(request.ref, None)
+            self._builds.history.keep(request.ref, details)
+            self._wake()
+        with trio.move_on_after(LINGER_S):
+            while any(bridge.reads_from(request.session) for bridge in self._bridges.values()):
+                await self._changed.wait()
+        return encode(pb.SolveResponse(exporter_response=response))
+
+    async def _run(self, job: Job, request: pb.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:
+        settings = Settings(
+            entitlements=entitlements_of(tuple(request.entitlements), self._builds.config),
+            platform=self._builds.host,
+            policy=read_policies([request.policy])[0],
+            policy_session=request.policy_session,
+        )
+        begun = self._builds.begun(
+            settings,
+            cause,
+            frontend=request.frontend or ("" if request.HasField("definition") else DOCKERFILE),
+            options=sorted_dict(request.frontend_attributes),
+            names=job.names,
+            is_recorded=not request.internal,
+            progress=progress,
+            reference=request.ref,
+        )
+        async with (
+            begun as build,
+            aclosing(Bridge(self._builds, build, sorted_dict(request.frontend_inputs))) as bridge,
+        ):
+            build.session = request.session
+            self._bridges[request.ref] = bridge
+            self._wake()
+            return await job.run(build, bridge)
+
+    async def _status(self, call: Call) -> None:
+        ref, history = (await read_request(call, pb.StatusRequest)).ref, self._builds.history
+        if ref not in self._progress and ref not in history.details and history.find(ref):
+            raise Status(grpc.NOT_FOUND, f"the output of build {ref} is not kept; `replay why-rebuilt` shows its steps")
+        call.begin()
+        await self._until_begun(ref)
+        async for batch in (self._progress.get(ref) or history.details[ref].progress).follow(STATUS_PAUSE_S):
+            await call.send(encode(status_response(batch)))
+
+    async def _disk_usage(self, call: Call) -> bytes:
+        asked = await read_request(call, pb.UsageRequest)
+        found = filter(matcher(tuple(asked.filter)), await self._builds.cache.records())
+        return encode(pb.UsageResponse(record=tuple(map(_usage, found))))
+
+    async def _prune(self, cause: Cause, call: Call) -> None:
+        asked = await read_request(call, pb.PruneRequest)
+        call.begin()
+        wanted = Prune(
+            all=asked.all,
+            unused_ns=asked.keep_duration,
+            filters=tuple(asked.filter),
+            reserved=asked.reserved_space,
+            max_used=asked.max_used_space,
+            min_free=asked.min_free_space,
+        )
+        for record in await self._builds.prune(wanted, cause):
+            await call.send(encode(_usage(record)))
+
+
+class _Tunnel:
+    """A byte stream within messages: the connection of a session inside another one. It breaks if a message is
+    malformed."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+
+    async def send_all(self, data: bytes) -> None:
+        try:
+            await self._call.send(encode(pb.Data(data=data)))
+        except Gone as gone:
+            raise trio.BrokenResourceError from gone
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        try:
+            batch = await self._call.messages.batch()
+            return b"".join(decode(message, pb.Data).data for message in batch)
+        except (ValueError, Gone, Status) as error:
+            raise trio.BrokenResourceError from error
+
+
+def _usage(record: Record) -> pb.UsageRecord:
+    return pb.UsageRecord(
+        id=record.id,
+        mutable=record.kind == CACHE_MOUNT,
+        in_use=record.in_use,
+        size=record.size,
+        created_at=timestamp(record.created_at),
+        last_used_at=timestamp(record.used_at),
+        usage_count=record.uses,
+        description=record.description,
+        record_type=record.kind,
+        shared=record.shared,
+        parents=record.parents,
+    )

@@ -1,0 +1,149 @@
+"""BuildKit's calls about past builds: `docker buildx history`, and queries of clients after their build.
+
+The log has the records. Progress and provenance are in memory, because the output of steps may show secrets.
+Source: moby/buildkit solver/llbsolver/history.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+import msgspec
+
+from engine.aggregates.builder.cache import ForgetBuilds
+from engine.aggregates.decider import Cause
+from engine.builder.progress import Progress
+from engine.builder.server.requests import read_request
+from engine.llb.graph import digest_of
+from engine.operations.context import ReactorContext
+from engine.projections.builds import KEPT, PastBuild
+from engine.rpc import grpc
+from engine.rpc.grpc import Call, Method, Status
+from engine.rpc.messages import encode, timestamp
+from engine.rpc.proto import buildkit_pb2 as pb
+
+_STARTED, _COMPLETE = range(2)
+_ENDS = ("build.finished", "build.failed", "build.cancelled")
+_CANCELLED, _FAILED = 1, 2
+"""Codes of gRPC."""
+DETAILS_BYTES_MAX = 16 << 20
+
+
+class Details(msgspec.Struct, frozen=True, kw_only=True):
+    """Of a build that has ended. response: of its exporters. provenances: SLSA 0.2, by platform or ""."""
+
+    progress: Progress
+    response: Mapping[str, str] = {}
+    provenances: Mapping[str, bytes] = {}
+    failure: pb.Failure | None = None
+
+
+class History:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self.details: dict[str, Details] = {}
+        """By reference, oldest first."""
+
+    def keep(self, reference: str, details: Details) -> None:
+        """Keep the details of a build, and forget the oldest if they take too much memory."""
+        while (
+            len(self.details) > 2 * KEPT or sum(one.progress.size for one in self.details.values()) > DETAILS_BYTES_MAX
+        ):
+            del self.details[next(iter(self.details))]
+        self.details[reference] = details
+
+    def find(self, reference: str) -> PastBuild | None:
+        return next((build for build in self._context.views.builds.all() if build.reference == reference), None)
+
+    async def describe_blob(self, call: Call) -> bytes:
+        digest = (await read_request(call, pb.ContentRequest)).digest
+        return encode(pb.ContentInfo(info=pb.ContentSize(digest=digest, size=len(self._blob(digest)))))
+
+    async def list_blobs(self, call: Call) -> bytes:
+        if (await read_request(call, pb.ContentListRequest)).filters:
+            raise Status(grpc.UNIMPLEMENTED, "filters for the content of the history are not supported")
+        sizes = {digest_of(body): len(body) for body in self._blobs()}
+        return encode(pb.ContentList(info=[pb.ContentSize(digest=digest, size=size) for digest, size in sizes.items()]))
+
+    async def read_blob(self, call: Call) -> bytes:
+        asked = await read_request(call, pb.ContentRequest)
+        return encode(
+            pb.ContentChunk(offset=asked.offset, data=self._blob(asked.digest)[asked.offset :][: asked.size or None])
+        )
+
+    def _blobs(self) -> Iterator[bytes]:
+        for details in reversed(self.details.values()):
+            yield from details.provenances.values()
+
+    def _blob(self, digest: str) -> bytes:
+        for body in self._blobs():
+            if digest_of(body) == digest:
+                return body
+        raise Status(grpc.NOT_FOUND, f"content digest {digest}: not found")
+
+    def methods(self, cause: Cause) -> Mapping[str, Method]:
+        return {"ListenBuildHistory": self._listen, "UpdateBuildHistory": partial(self._update, cause)}
+
+    async def _listen(self, call: Call) -> None:
+        """Send the existing builds, oldest first. Then, unless the client wants only those, send new events."""
+        asked = await read_request(call, pb.HistoryRequest)
+        position = self._context.pump.position
+        call.begin()
+        known = [build for build in self._context.views.builds.all() if asked.ref in ("", build.reference)]
+        if asked.active_only:
+            known = [build for build in known if not build.ended_at]
+        for past in known[-asked.limit :] if asked.limit > 0 else known:
+            await call.send(_event(past, self.details.get(past.reference)))
+        if asked.early_exit or (asked.ref and known and all(build.ended_at for build in known)):
+            return
+        async for recorded in self._context.pump.subscribe(position, "build.started", *_ENDS):
+            build = self._context.views.builds.get(recorded.key)
+            if build is not None and asked.ref in ("", build.reference):
+                await call.send(_event(build, self.details.get(build.reference)))
+                if asked.ref and build.ended_at:
+                    return
+
+    async def _update(self, cause: Cause, call: Call) -> bytes:
+        asked = await read_request(call, pb.HistoryUpdate)
+        if asked.pinned:
+            raise Status(grpc.UNIMPLEMENTED, "pinning builds in the history is not supported")
+        if asked.delete:
+            if self.find(asked.ref) is None:
+                raise Status(grpc.NOT_FOUND, f"no such build record: {asked.ref}")
+            self.details.pop(asked.ref, None)
+            forget = ForgetBuilds(at=self._context.clock.now_ns(), references=(asked.ref,))
+            await self._context.application.execute(forget, cause=cause)
+        return b""
+
+
+def _result(provenance: bytes) -> pb.HistoryResult:
+    attestation = pb.Descriptor(
+        media_type="application/vnd.in-toto+json",
+        digest=digest_of(provenance),
+        size=len(provenance),
+        annotations={"in-toto.io/predicate-type": "https://slsa.dev/provenance/v0.2"},
+    )
+    return pb.HistoryResult(attestations=(attestation,))
+
+
+def _event(build: PastBuild, details: Details | None) -> bytes:
+    results = {platform: _result(body) for platform, body in details.provenances.items()} if details else {}
+    error = None
+    if build.error:
+        error = pb.Failure(code=_CANCELLED if build.is_cancelled else _FAILED, message=build.error)
+    record = pb.HistoryRecord(
+        ref=build.reference,
+        frontend=build.frontend,
+        attributes=build.options,
+        error=error,
+        created=timestamp(build.started_at),
+        completed=timestamp(build.ended_at),
+        cached_steps=build.found,
+        total_steps=build.steps,
+        completed_steps=build.steps,
+        response=details.response if details else {},
+        result=results.pop("", None),
+        results=results,
+    )
+    return encode(pb.HistoryEvent(type=_COMPLETE if build.ended_at else _STARTED, record=record))

@@ -1,0 +1,193 @@
+"""One request of a BuildKit client, from its checks to its response.
+
+Owns the order: caches are imported, a frontend names the results, they are solved and attested, and then the outputs
+and caches are written. Source: moby/buildkit solver/llbsolver/solver.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.builder.cache.transfers import INLINE, CacheTransfers, check_cache_output
+from engine.builder.documents.frontend_results import images_of, platform_warning, refs_of, texts_of
+from engine.builder.documents.manifests import Attestation
+from engine.builder.documents.outputs import (
+    FILES,
+    STORED,
+    Exporter,
+    annotations_of,
+    attestations_of,
+    cache_output_of,
+    invalid,
+    output_of,
+)
+from engine.builder.documents.programs import SPDX
+from engine.builder.documents.provenance import Invocation, Parameters, parameters_of, provenance
+from engine.builder.exporters.file_outputs import write_files
+from engine.builder.exporters.image import Product
+from engine.builder.exporters.image_outputs import Built, ImageOutput
+from engine.builder.results import Build, together
+from engine.builder.server.bridge import BUNDLE, Bridge
+from engine.builder.server.requests import decoded
+from engine.builder.service import Builds
+from engine.dockerfile.interface import BuiltImage, LintWarning
+from engine.errors import Reason, Rejected
+from engine.rpc.messages import sorted_dict, to_value
+from engine.rpc.proto import buildkit_pb2 as pb
+
+ATTESTATIONS_MAX = 100
+ATTESTED_BYTES_MAX = 80 << 20
+"""Of all attestations of a build."""
+_PIECE_BYTES = 2 << 20
+
+
+class _Statement(msgspec.Struct, frozen=True, rename="camel"):
+    predicate_type: str
+    predicate: msgspec.Raw
+
+
+class Job:
+    """Raises Rejected for a request that cannot be fulfilled, before anything is built."""
+
+    def __init__(self, builds: Builds, request: pb.SolveRequest) -> None:
+        if request.proxy_network:
+            raise Rejected(Reason.NOT_IMPLEMENTED, "policies for the network traffic of steps are not supported")
+        self._builds = builds
+        self._request = request
+        self._options = sorted_dict(request.frontend_attributes)
+        exporters = tuple(to_value(exporter, Exporter) for exporter in request.exporters)
+        if not exporters and request.exporter:
+            exporters = (Exporter(type=request.exporter, attributes=sorted_dict(request.exporter_attributes)),)
+        if (epoch := self._options.get("build-arg:SOURCE_DATE_EPOCH", "")).isdecimal():
+            exporters = tuple(
+                replace(one, attributes={"source-date-epoch": epoch, **one.attributes}) for one in exporters
+            )
+        self._outputs = [output_of(exporter, number) for number, exporter in enumerate(exporters)]
+        self._cache_imports = [to_value(place, Exporter) for place in request.cache.imports]
+        self._cache_outputs = [cache_output_of(to_value(place, Exporter)) for place in request.cache.exports]
+        for one in self._cache_outputs:
+            check_cache_output(one)
+        attest = attestations_of(self._options)
+        self._sbom = attest.get("sbom")
+        self._provenance = parameters_of(attest["provenance"]) if "provenance" in attest else None
+        self._started_at = builds.clock.now_ns()
+        self._attested_bytes = 0
+        self.names = tuple(str(name) for output in self._outputs for name in output.names)
+        self.provenances: dict[str, bytes] = {}
+        """For the history, by platform; "" for a single result."""
+
+    async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
+        """Return the response of the exporters. Raises Rejected, PortError, Failed, or a frontend's Status."""
+        caches = CacheTransfers(self._builds, build)
+        await caches.load(self._cache_imports)
+        result = await bridge.result_of(self._request)
+        if self._request.internal and not self._outputs and result == pb.Result():
+            return {}  # the client has only asked for the capabilities
+        images = images_of(result, bridge.graph_of, self._builds.host)
+        products = await together(partial(self._product, build), images)
+        attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
+        built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs"))
+        await self._verify_platforms(build, result, images)
+        separate = [one for one in self._cache_outputs if one.place.type != INLINE]
+        response = texts_of(result, "frontend.")
+        annotations = annotations_of(texts_of(result, "annotation"))
+        for output in self._outputs:
+            if output.kind in FILES:
+                await write_files(self._builds, build, output, built)
+                continue
+            writer = ImageOutput(self._builds, build, replace(output, annotations=annotations + output.annotations))
+            response |= await writer.write(built, is_last=output is self._outputs[-1] and not separate)
+        for one in separate:
+            response |= await caches.save(one, products)
+        return response
+
+    async def _verify_platforms(self, build: Build, result: pb.Result, images: Sequence[BuiltImage]) -> None:
+        """Warn if a frontend has built for other platforms than it was asked to."""
+        if not any(refs_of(result).values()):
+            return
+        # Older clients give their options only to the frontend.
+        requested = self._options.get("platform") or build.options.get("platform", "")
+        built = [image.platform for image in images]
+        if warning := platform_warning(requested, built, self._builds.host, is_by_platform=result.HasField("refs")):
+            async with build.showing("Verifying build result", self._builds.clock) as shown:
+                shown.warn(LintWarning(short=warning))
+
+    async def _product(self, build: Build, image: BuiltImage) -> Product:
+        is_cache = any(one.place.type == INLINE for one in self._cache_outputs)
+        is_stored = any(one.kind in STORED and not one.rewrite_times for one in self._outputs)
+        tree = await self._builds.solver.solve(
+            build, image.graph, self._builds.exporters.ahead(build) if is_stored else None
+        )
+        return Product(image=image, tree=tree, cache="all" if is_cache else "")
+
+    async def _attestations(
+        self, build: Build, bridge: Bridge, result: pb.Result, image: BuiltImage, images: Sequence[BuiltImage]
+    ) -> tuple[Attestation, ...]:
+        """Return those of the frontend, an SBOM if the frontend has made none, and the provenance."""
+        given = list(result.attestations.get(image.id, pb.Attestations()).attestations)
+        if self._sbom is not None and not any(one.predicate_type == SPDX for one in given):
+            given.append(await bridge.scanned(image, self._options, self._sbom))
+        found: list[Attestation] = []
+        for one in given:
+            found += await self._read(build, bridge, one, ATTESTATIONS_MAX - len(found))
+        elsewhere = {digest for other in images for digest in other.graph.vertices} - image.graph.vertices.keys()
+        invocation = Invocation(
+            build_id=self._request.ref or build.build_id,
+            frontend=build.frontend,
+            options=build.options,
+            graph=image.graph,
+            sources=tuple((pin.vertex, pin.digest) for digest, pin in build.pins.items() if digest not in elsewhere),
+            host=self._builds.host,
+            started_at=self._started_at,
+            finished_at=self._builds.clock.now_ns(),
+        )
+        # Version 0.2, because older clients read no other in the history.
+        platform = image.id if result.HasField("refs") else ""
+        self.provenances[platform] = provenance(invocation, Parameters(version="v0.2")).predicate
+        return (*found, provenance(invocation, self._provenance)) if self._provenance else tuple(found)
+
+    async def _read(self, build: Build, bridge: Bridge, given: pb.Attestation, at_most: int) -> list[Attestation]:
+        """Return the predicate in a file, or the statements in a folder."""
+        trees = self._builds.trees
+        tree = await self._builds.solver.solve(build, bridge.graph_of(given.ref.id))
+        is_bundle, found = given.kind == BUNDLE, []
+        files = await trees.entries(tree, given.path, inside=is_bundle)
+        self._attested_bytes += sum(file.size for file in files)
+        if len(files) > at_most or self._attested_bytes > ATTESTED_BYTES_MAX:
+            raise invalid(f"attestations are limited to {ATTESTATIONS_MAX} files and {ATTESTED_BYTES_MAX} bytes")
+        for file in files:
+            path = f"{given.path}/{file.path}" if is_bundle else given.path
+            pieces = [
+                await trees.read(tree, (path,), start, _PIECE_BYTES) for start in range(0, file.size, _PIECE_BYTES)
+            ]
+            body = b"".join(piece.get(path, b"") for piece in pieces)
+            found.append(await decoded(body, partial(_attestation, given, file.path, body)))
+        if not found:
+            raise invalid(f"the {'scanner' if given.predicate_type == SPDX else 'frontend'} has written no attestation")
+        return sorted(found, key=lambda one: not one.file.startswith("sbom."))
+
+
+def _attestation(given: pb.Attestation, name: str, body: bytes) -> Attestation:
+    try:
+        if given.kind == BUNDLE:
+            statement = msgspec.json.decode(body, type=_Statement)
+        else:
+            statement = _Statement(given.predicate_type, msgspec.json.decode(body or b"null", type=msgspec.Raw))
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise invalid(f"cannot decode in-toto statement {name}: {error}") from error
+    if given.predicate_type not in ("", statement.predicate_type):
+        raise invalid(
+            f"bundle entry {statement.predicate_type} does not match required predicate type {given.predicate_type}"
+        )
+    if statement.predicate_type.startswith("https://slsa.dev/provenance/"):
+        raise invalid("provenance is attested by the engine, not by a frontend")
+    return Attestation(
+        predicate_type=statement.predicate_type,
+        predicate=bytes(statement.predicate),
+        file=name,
+        is_default=given.metadata.get("inline-only") == b"true",
+    )

@@ -1,0 +1,50 @@
+"""Reads the requests of BuildKit's clients, within limits and without delaying other clients.
+
+Owns how long a request may be, and which ones a thread decodes: large ones, because counting and converting their
+elements takes some microseconds for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import trio
+from google.protobuf.message import Message
+
+from engine.llb.graph import Graph, from_definition
+from engine.rpc import grpc
+from engine.rpc.grpc import Call, Status
+from engine.rpc.messages import decode
+from engine.rpc.proto import buildkit_pb2 as pb
+
+M = TypeVar("M", bound=Message)
+T = TypeVar("T")
+
+REQUEST_BYTES_MAX = 1 << 20
+_WITH_A_GRAPH = (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest)
+"""Requests that contain graphs or results may have the protocol's maximal length."""
+_AT_ONCE_BYTES_MAX = 16 << 10
+_decoding = trio.CapacityLimiter(1)
+
+
+async def read_request(call: Call, kind: type[M]) -> M:
+    """Return the only message of a call. Raises Status(INVALID, EXHAUSTED)."""
+    call.messages.bytes_max = grpc.MESSAGE_BYTES_MAX if kind in _WITH_A_GRAPH else REQUEST_BYTES_MAX
+    body = await call.messages.one()
+    try:
+        return await decoded(body, lambda: decode(body, kind))
+    except ValueError as error:
+        raise Status(grpc.INVALID, f"malformed request: {error}") from error
+
+
+async def read_graph(definition: bytes) -> Graph:
+    """Raises Rejected(INVALID)."""
+    return await decoded(definition, lambda: from_definition(definition))
+
+
+async def decoded(body: bytes, decoder: Callable[[], T]) -> T:
+    """Run the decoder of a body, in a thread if the body is large."""
+    if len(body) <= _AT_ONCE_BYTES_MAX:
+        return decoder()
+    return await trio.to_thread.run_sync(decoder, limiter=_decoding)

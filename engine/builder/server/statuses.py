@@ -1,0 +1,121 @@
+"""Converts progress and errors to messages of BuildKit's protocol. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+from google.protobuf import any_pb2
+
+from engine.builder.progress import Item, Output, Transferred, VertexShown, Warned
+from engine.dockerfile.interface import DockerfileError, UnsupportedError
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.llb.graph import Excerpt, Range, SourceFile
+from engine.llb.source_policy import DENY, PolicyDeniedError
+from engine.rpc import grpc
+from engine.rpc.grpc import Status
+from engine.rpc.messages import decode, encode, timestamp, to_message, valid_text
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
+
+SOURCE_DETAIL = "github.com/moby/buildkit/errdefs.Source+json"
+DECISION_DETAIL = "github.com/moby/buildkit/policysession.DecisionResponse+json"
+_MISSING = (Fault.NOT_IMPLEMENTED,)
+
+
+def status_response(batch: Sequence[Item]) -> pb.StatusResponse:
+    """Return the changes in one message."""
+    latest = {(item.digest, item.started_at): item for item in batch if isinstance(item, VertexShown)}
+    return pb.StatusResponse(
+        vertexes=tuple(map(_vertex, latest.values())),
+        statuses=tuple(_transfer(item) for item in batch if isinstance(item, Transferred)),
+        logs=tuple(_output(item) for item in batch if isinstance(item, Output)),
+        warnings=tuple(_warning(item) for item in batch if isinstance(item, Warned)),
+    )
+
+
+def _vertex(item: VertexShown) -> pb.Vertex:
+    return pb.Vertex(
+        digest=item.digest,
+        inputs=item.inputs,
+        name=valid_text(item.name),
+        cached=item.cached,
+        started=timestamp(item.started_at),
+        completed=timestamp(item.completed_at),
+        error=valid_text(item.error),
+    )
+
+
+def _transfer(item: Transferred) -> pb.VertexStatus:
+    return pb.VertexStatus(
+        id=valid_text(item.id),
+        vertex=item.vertex,
+        name=item.action,
+        current=item.current,
+        total=item.total,
+        timestamp=timestamp(item.at),
+        started=timestamp(item.started_at),
+        completed=timestamp(item.completed_at),
+    )
+
+
+def _output(item: Output) -> pb.VertexLog:
+    return pb.VertexLog(vertex=item.vertex, timestamp=timestamp(item.at), stream=item.stream, message=item.data)
+
+
+def _warning(item: Warned) -> pb.VertexWarning:
+    warning = item.warning
+    return pb.VertexWarning(
+        vertex=item.vertex,
+        level=item.level,
+        short=warning.short.encode(),
+        detail=warning.detail.encode().splitlines(),
+        url=warning.url,
+        info=to_message(warning.file, llb_pb2.SourceFile) if warning.file else None,
+        ranges=[to_message(span, llb_pb2.Range) for span in warning.ranges],
+    )
+
+
+def status_of_failure(error: Rejected | PortError, excerpts: Sequence[Excerpt] = ()) -> Status:
+    """Return the status for an error, with the details that clients read.
+
+    Args:
+        excerpts: Of the vertex that has failed. An error in a Dockerfile has its own.
+    """
+    missing = error.reason is Reason.NOT_IMPLEMENTED if isinstance(error, Rejected) else error.fault in _MISSING
+    code = grpc.UNIMPLEMENTED if missing and not excerpts else grpc.UNKNOWN
+    if isinstance(error, DockerfileError) and error.file is not None:
+        excerpts = [Excerpt(error.file, ranges) for ranges in error.ranges]
+    details = [_place(excerpt.file, excerpt.ranges) for excerpt in excerpts]
+    if isinstance(error, UnsupportedError):
+        kind = f"github.com/moby/buildkit/errdefs.{error.kind}+json"
+        details.append(any_pb2.Any(type_url=kind, value=msgspec.json.encode({"name": error.name})))
+    if isinstance(error, PolicyDeniedError):
+        decision = {"action": DENY, "denyMessages": [{"message": reason} for reason in error.reasons]}
+        details.append(any_pb2.Any(type_url=DECISION_DETAIL, value=msgspec.json.encode(decision)))
+    failure = pb.Failure(code=code, message=valid_text(error.message), details=details)
+    return Status(code, error.message, encode(failure) if details else b"")
+
+
+def _place(file: SourceFile, ranges: Sequence[Range]) -> any_pb2.Any:
+    """BuildKit's typed errors are JSON inside protobuf."""
+
+    def position(line: int, character: int) -> dict[str, int]:
+        return {name: value for name, value in (("line", line), ("character", character)) if value}
+
+    info: dict[str, object] = {"filename": file.filename, "data": file.data, "language": file.language}
+    if file.definition:
+        with suppress(ValueError):
+            info["definition"] = {"def": list(decode(file.definition, llb_pb2.Definition).operations)}
+    found = {
+        "info": info,
+        "ranges": [
+            {
+                "start": position(each.start.line, each.start.character),
+                "end": position(each.end.line, each.end.character),
+            }
+            for each in ranges
+        ],
+    }
+    return any_pb2.Any(type_url=SOURCE_DETAIL, value=msgspec.json.encode(found))

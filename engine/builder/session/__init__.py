@@ -1,0 +1,1 @@
+"""What a client serves to its build: files, credentials, secrets and policies."""

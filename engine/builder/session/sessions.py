@@ -1,0 +1,406 @@
+"""Sessions: the files, credentials, secrets and ssh agents that a BuildKit client provides while it builds.
+
+In a session the roles are reversed: the client is the gRPC server, and the engine calls it. Owns the connected clients
+and the calls. Source: moby/buildkit session/.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import TypeVar
+
+import msgspec
+import trio
+from google.protobuf.message import Message
+
+from engine.aggregates.builder.build import ChangedFiles
+from engine.aggregates.values import bounded_json
+from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
+from engine.builder.progress import Transferred
+from engine.builder.results import Build, Result
+from engine.builder.sources.source_cache import KeptSource, KeptSources
+from engine.clock import Clock
+from engine.drivers.interfaces.build_trees import BuildTrees, Tree
+from engine.drivers.interfaces.registry import Credentials
+from engine.entropy import Entropy
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.llb.graph import Vertex
+from engine.llb.operations import Source
+from engine.rpc import grpc
+from engine.rpc.http2 import ByteStream, Connection, Gone, Headers, Stream
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
+
+M = TypeVar("M", bound=Message)
+ARRIVAL_S = 5.0
+"""How long a build waits for its session, because both start at the same time."""
+HEALTH_INTERVAL_S, SILENCE_S = 5.0, 30.0
+"""As in BuildKit, which gives up after two checks of 15 seconds."""
+AGENT_CONNECTIONS_MAX = 64
+LAST_WORDS_S = 0.5
+"""How long an ssh agent is still served after the process has ended."""
+SECRET_BYTES_MAX = 500 << 10
+_HUB_HOST = "registry-1.docker.io"
+_FILES, _SEND = "/moby.filesync.v1.FileSync/DiffCopy", "/moby.filesync.v1.FileSend/DiffCopy"
+_HEALTH = "/grpc.health.v1.Health/Check"
+_UPLOAD = "/moby.upload.v1.Upload/Pull"
+_CREDENTIALS = "/moby.filesync.v1.Auth/Credentials"
+_SECRET = "/moby.buildkit.secrets.v1.Secrets/GetSecret"  # noqa: S105 - the name of a method
+_CHECK_AGENT, _FORWARD_AGENT = "/moby.sshforward.v1.SSH/CheckAgent", "/moby.sshforward.v1.SSH/ForwardAgent"
+_CHUNK_BYTES = 1 << 20
+_ALL_PLATFORMS = ("buildkit-exporter-multi-platform", "1")
+"""One transfer has the files of all platforms, so the client may delete other files (`mode=delete`)."""
+
+
+class Session(msgspec.Struct, frozen=True, kw_only=True):
+    """shared_key: the same for each build of one folder. methods: in lower case, those that the client serves."""
+
+    id: str
+    shared_key: str
+    methods: frozenset[str]
+    caller: grpc.Caller
+
+    def offers(self, method: str) -> bool:
+        return method.lower() in self.methods
+
+    @contextmanager
+    def calling(self, method: str, metadata: Headers = (), tolerated: int = grpc.OK) -> Iterator[Stream]:
+        """Yield the stream of a call. Raises PortError if the client has gone, or ends the call with another error than
+        the tolerated one."""
+        try:
+            stream = self.caller.open(method, metadata)
+            try:
+                yield stream
+            except Gone:
+                if stream.ended:
+                    grpc.raise_status(stream)  # the client has said why
+                raise
+            finally:
+                stream.reset()
+        except Gone as gone:
+            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
+        except grpc.Status as status:
+            if status.code != tolerated:
+                fault = Fault.NOT_FOUND if status.code == grpc.NOT_FOUND else Fault.SYSTEM
+                raise PortError("session", status.message, fault=fault) from status
+
+
+def bare_id(session_id: str) -> str:
+    """Return an id without the `prefix:` that clients may add."""
+    return session_id.partition(":")[2] or session_id
+
+
+def is_named(build: Build, session_id: str) -> bool:
+    """Return whether the build's client has named the session. "" means the build's own."""
+    bare = bare_id(session_id)
+    return bare in ("", bare_id(build.session)) or bare in build.named_sessions
+
+
+def check_named(build: Build, session_id: str) -> None:
+    """Raise Rejected(FORBIDDEN) unless the build's client has named the session."""
+    if not is_named(build, session_id):
+        raise Rejected(Reason.FORBIDDEN, "only the client may name another session")
+
+
+class Sessions:
+    def __init__(self, trees: BuildTrees, clock: Clock, entropy: Entropy) -> None:
+        self._trees = trees
+        self._clock = clock
+        self._entropy = entropy
+        self._here: dict[str, Session] = {}
+        self._arrived = trio.Event()
+        self.kept = KeptSources(trees, clock)
+
+    async def serve(
+        self, session_id: str, shared_key: str, methods: Sequence[str], transport: ByteStream, early: bytes = b""
+    ) -> None:
+        """Serve until the client disconnects or stops answering. Raises Rejected(CONFLICT) for an id that is in use."""
+        if session_id in self._here:
+            raise Rejected(Reason.CONFLICT, f"session {session_id} already exists")
+        connection = Connection(transport, early=early)
+        session = Session(
+            id=session_id,
+            shared_key=shared_key,
+            methods=frozenset(method.lower() for method in methods),
+            caller=grpc.Caller(connection),
+        )
+        self._here[session_id] = session
+        self._arrived.set()
+        self._arrived = trio.Event()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_when_silent, session.caller, nursery.cancel_scope, name="session health")
+                await connection.run()
+                nursery.cancel_scope.cancel()
+        finally:
+            del self._here[session_id]
+
+    async def get(self, session_id: str) -> Session:
+        """Raises PortError(UNAVAILABLE) if the session does not appear, PortError(INVALID) if the client has named
+        none."""
+        if not session_id:
+            raise PortError("session", "the build has no session to read files from", fault=Fault.INVALID)
+        session_id = bare_id(session_id)
+        with trio.move_on_after(ARRIVAL_S):
+            while session_id not in self._here:
+                await self._arrived.wait()
+        if session_id not in self._here:
+            raise PortError("session", f"no active session for {session_id}", fault=Fault.UNAVAILABLE)
+        return self._here[session_id]
+
+    async def named(self, build: Build, session_id: str) -> Session:
+        """Return the session that a source names; the build's own for "". Raises Rejected(FORBIDDEN) if the client has
+        not named it, and the errors of `get`."""
+        check_named(build, session_id)
+        return await self.get(session_id or build.session)
+
+    async def call(self, build: Build, method: str, request: bytes) -> bytes | None:
+        """Call a method of a build's client; None if the client does not provide it. Raises PortError."""
+        if not build.session:
+            return None
+        session = await self.get(build.session)
+        if not session.offers(method):
+            return None
+        try:
+            return await session.caller.call(method, request)
+        except Gone as gone:
+            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
+
+    async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
+        host = _HUB_HOST if reference.domain == DEFAULT_DOMAIN else reference.domain
+        try:
+            answer = await self.call(build, _CREDENTIALS, encode(pb.CredentialsRequest(host=host)))
+        except grpc.Status:
+            return None  # the client has none, or its credential helper failed
+        found = answered(answer or b"", pb.CredentialsResponse)
+        if not found.secret:
+            return None
+        if not found.username:
+            return Credentials(identity_token=found.secret)
+        return Credentials(username=found.username, password=found.secret)
+
+    async def secret(self, build: Build, secret_id: str) -> bytes | None:
+        """Return None for a secret that the client does not know."""
+        try:
+            answer = await self.call(build, _SECRET, encode(pb.SecretRequest(id=secret_id)))
+        except grpc.Status as status:
+            if status.code == grpc.NOT_FOUND:
+                return None
+            raise PortError("secret", f"secret {secret_id}: {status.message}") from status
+        if answer is None:
+            return None
+        data = answered(answer, pb.Data).data
+        if len(data) > SECRET_BYTES_MAX:
+            raise PortError("secret", f"invalid secret size {len(data)}", fault=Fault.INVALID)
+        return data
+
+    async def uploaded(self, build: Build, path: str) -> AsyncGenerator[bytes, None]:
+        """Yield the client's upload for a path: an archive that it reads from its stdin."""
+        session = await self.get(build.session)
+        if not session.offers(_UPLOAD):
+            raise PortError("session", "the client uploads nothing", fault=Fault.INVALID)
+        with session.calling(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session"))) as stream:
+            async for message in grpc.Messages(stream):
+                yield answered(message, pb.Data).data
+            await grpc.finish(stream)
+
+    # -- ssh agents ----------------------------------------------------------------------------------------------------
+
+    async def has_agent(self, build: Build, agent_id: str) -> bool:
+        try:
+            return await self.call(build, _CHECK_AGENT, encode(pb.AgentRequest(id=agent_id))) is not None
+        except grpc.Status:
+            return False
+
+    @asynccontextmanager
+    async def forwarding(self, build: Build, agent_id: str, listening: trio.socket.SocketType) -> AsyncIterator[None]:
+        """Forward the connections of a socket to the client's ssh agent during the block, and then close it."""
+        with listening:
+            session = await self.get(build.session)
+            async with trio.open_nursery() as nursery:
+                accepting = trio.CancelScope()
+
+                async def accept() -> None:
+                    with accepting:
+                        while True:
+                            client, _ = await listening.accept()
+                            if len(nursery.child_tasks) > AGENT_CONNECTIONS_MAX:
+                                client.close()
+                                continue
+                            nursery.start_soon(_forward, session, agent_id, trio.SocketStream(client), name="ssh agent")
+
+                nursery.start_soon(accept, name="ssh agents")
+                yield
+                # The process has ended, but its last data may still be in transit.
+                accepting.deadline = trio.current_time() + LAST_WORDS_S / 10
+                nursery.cancel_scope.deadline = trio.current_time() + LAST_WORDS_S
+
+    # -- received files ------------------------------------------------------------------------------------------------
+
+    async def receive(self, build: Build, name: str, vertex: Vertex) -> Result:
+        """Return a folder of the client. Only files that changed since the last transfer of the same folder are
+        requested, unless the source (`local.differ=none`) or `--no-cache` asks for all: a change need not alter size or
+        time."""
+        source = vertex.operation
+        assert isinstance(source, Source), "only sources are received"
+        session = await self.named(build, source.attributes.get("local.session", ""))
+        fields = {
+            "include-patterns": listed(source, "local.includepattern"),
+            "exclude-patterns": listed(source, "local.excludepatterns"),
+            "followpaths": listed(source, "local.followpaths"),
+        }
+        hint = source.attributes.get("local.sharedkeyhint", name)
+        key = "\0".join((session.shared_key, hint, name, msgspec.json.encode(fields).decode()))
+        metadata = [("dir-name", name)]
+        for field, values in fields.items():
+            metadata += grpc.strings(values, field)
+        async with self._transfer(session, _FILES, metadata) as peer:
+            part, began = self._entropy.hex_id(), self._clock.now_ns()
+            is_incremental = source.attributes.get("local.differ") != "none"
+            last = self.kept.take(build, key) if is_incremental else None
+            # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
+            is_trusted = session.shared_key and build.options.get("no-cache") != ""
+            previous = last.part if last and is_trusted else None
+            build.parts.add(part)
+
+            def show(done: int, _total: int, completed: int = 0) -> None:
+                now = self._clock.now_ns()
+                build.progress.show(
+                    Transferred(
+                        id=f"transferring {name}:", vertex=vertex.digest, current=done, started_at=began, at=now,
+                        completed_at=completed, action="transferring",
+                    )
+                )  # fmt: skip
+
+            # Frontends ask in this way for the files that they read themselves: a Dockerfile, a .dockerignore.
+            preload = () if is_incremental else fields["followpaths"]
+            received = await self._trees.synchronize(part, previous, peer, show, preload)
+            if received.changed:
+                changed = ChangedFiles(folder=_short(key), count=received.changed, names=received.names)
+                build.changed.append(changed)
+            if not is_incremental:
+                build.temporary_part(part)
+            elif received.is_new:
+                self.kept.keep(build, key, KeptSource(part=part))
+            else:
+                assert previous is not None, "only what was there can be unchanged"
+                part = previous
+            show(received.size, 0, self._clock.now_ns())
+        return Result(outputs=((part,),))
+
+    # -- sent files ----------------------------------------------------------------------------------------------------
+
+    async def send_tree(self, build: Build, tree: Tree, exporter: int) -> None:
+        """Send a tree to a folder of the client (`-o type=local`)."""
+        session = await self.get(build.session)
+        async with self._transfer(session, _SEND, (*_exporter(exporter), _ALL_PLATFORMS)) as peer:
+            await self._trees.send(tree, peer)
+
+    async def send_stream(self, build: Build, chunks: AsyncIterator[bytes], exporter: int) -> None:
+        """Send data to a file of the client (`-o type=tar`)."""
+        session = await self.get(build.session)
+        with session.calling(_SEND, _exporter(exporter)) as stream:
+            async for chunk in chunks:
+                for position in range(0, len(chunk), _CHUNK_BYTES):
+                    part = chunk[position : position + _CHUNK_BYTES]
+                    await stream.send(grpc.framed(encode(pb.Data(data=part))))
+            await stream.send(b"", end=True)
+            await grpc.finish(stream)
+
+    @asynccontextmanager
+    async def _transfer(
+        self, session: Session, method: str, metadata: Sequence[tuple[str, str]]
+    ) -> AsyncIterator[_Exchange]:
+        """Exchange packets with the client. If it fails, the client's own error is raised."""
+        if not session.offers(method):
+            raise PortError("session", "no local sources enabled", fault=Fault.INVALID)
+        with session.calling(method, metadata) as stream:
+            try:
+                yield _Exchange(stream)
+            except PortError:
+                if stream.ended:
+                    grpc.raise_status(stream)
+                raise
+            with suppress(Gone):
+                await stream.send(b"", end=True)
+                await grpc.finish(stream)
+
+
+def answered(message: bytes, kind: type[M]) -> M:
+    """Read a client's message. Raises PortError(INVALID)."""
+    try:
+        return decode(message, kind)
+    except ValueError as error:
+        raise PortError("session", f"the client's answer is malformed: {error}", fault=Fault.INVALID) from error
+
+
+async def _cancel_when_silent(caller: grpc.Caller, scope: trio.CancelScope) -> None:
+    """Cancel the scope when a client has sent nothing after a health check, for example because its process is stopped.
+    A PING would be simpler, but Go's gRPC servers close a connection that gets many."""
+    while True:
+        await trio.sleep(HEALTH_INTERVAL_S)
+        received_bytes = caller.connection.received_bytes
+        with trio.move_on_after(SILENCE_S), suppress(grpc.Status, Gone):
+            await caller.call(_HEALTH, b"")
+        if caller.connection.received_bytes == received_bytes:
+            scope.cancel()
+
+
+def _short(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -> None:
+    """Forward one connection to the agent. An error ends only that connection."""
+    broken = (Gone, grpc.Status, PortError, trio.BrokenResourceError, trio.ClosedResourceError)
+
+    async def answer() -> None:
+        with suppress(*broken):
+            async for message in grpc.Messages(stream):
+                await client.send_all(answered(message, pb.Data).data)
+        nursery.cancel_scope.cancel()
+
+    async with client:
+        with (
+            suppress(PortError),
+            session.calling(_FORWARD_AGENT, grpc.strings((agent_id,), "buildkit.ssh.id")) as stream,
+        ):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(answer)
+                with suppress(*broken):
+                    while data := await client.receive_some(1 << 15):
+                        await stream.send(grpc.framed(encode(pb.Data(data=bytes(data)))))
+                with suppress(Gone):
+                    await stream.send(b"", end=True)
+
+
+class _Exchange:
+    """Implements Peer of interfaces/build_trees.py. A client that has disconnected sends nothing more."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+
+    async def receive(self) -> bytes:
+        try:
+            return await self._stream.receive()
+        except Gone:
+            return b""
+
+    async def send(self, data: bytes) -> None:
+        with suppress(Gone):
+            await self._stream.send(data)
+
+
+def _exporter(number: int) -> Sequence[tuple[str, str]]:
+    return (("buildkit-attachable-exporter-id", str(number)),)
+
+
+def listed(source: Source, name: str) -> tuple[str, ...]:
+    """Return an attribute that is a JSON list."""
+    text = source.attributes.get(name, "")
+    try:
+        return () if text in ("", "null") else bounded_json.decode_as(text.encode(), tuple[str, ...])
+    except msgspec.MsgspecError as error:
+        raise Rejected(Reason.INVALID, f"invalid {name}: {error}") from error

@@ -1,0 +1,1 @@
+"""Executes the vertices of a graph, and the frontends that produce graphs."""

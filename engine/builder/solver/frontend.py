@@ -1,0 +1,131 @@
+"""Runs the Dockerfile frontend, and answers its questions with the solver and the sources.
+
+The frontend is a generator without I/O (engine/dockerfile/interface.py). With a long Dockerfile it runs in a
+thread, because it can take seconds from one question to the next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import TypeVar, cast
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.values.ids import Digest
+from engine.builder.progress import Warned
+from engine.builder.results import Build, Pin, together
+from engine.builder.solver.solver import Failed, Solver
+from engine.builder.sources.sources import Sources
+from engine.clock import Clock
+from engine.dockerfile.frontend import build as begin
+from engine.dockerfile.interface import (
+    Asking,
+    ExternalFrontend,
+    ImageQuery,
+    Outcome,
+    Question,
+    ReadFiles,
+    ReadTime,
+    Request,
+    ResolvedImage,
+    ResolveImages,
+    Unresolved,
+    Warn,
+)
+from engine.dockerfile.steps import Output, Step, assemble, named
+from engine.drivers.interfaces.build_trees import BuildTrees, Tree
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.gocompat.rfc3339 import NS
+from engine.llb.graph import Graph
+from engine.llb.operations import Source
+from engine.llb.source_policy import NotAnImageError
+
+T = TypeVar("T")
+_AT_ONCE_BYTES_MAX = 8 << 10
+_running = trio.CapacityLimiter(1)
+
+
+class Frontend:
+    def __init__(self, solver: Solver, sources: Sources, trees: BuildTrees, clock: Clock) -> None:
+        self._clock = clock
+        self._solver = solver
+        self._sources = sources
+        self._trees = trees
+
+    async def run(self, build: Build, request: Request) -> Outcome | ExternalFrontend:
+        """Return a Dockerfile's graphs and configurations. Raises DockerfileError, Rejected, PortError or Failed."""
+        return await self.answer(build, begin(request))
+
+    async def answer(self, build: Build, frontend: Asking[T]) -> T:
+        """Answer all questions of a computation, and return its result."""
+        reply: object = None
+        failure: Exception | None = None
+        is_long = False
+
+        def proceed() -> Question | StopIteration:
+            try:
+                return frontend.send(reply) if failure is None else frontend.throw(failure)
+            except StopIteration as ended:
+                return ended
+
+        while True:
+            outcome = await trio.to_thread.run_sync(proceed, limiter=_running) if is_long else proceed()
+            if isinstance(outcome, StopIteration):
+                return cast(T, outcome.value)
+            try:
+                reply, failure = await self._answer(build, outcome), None
+            except Rejected as error:
+                failure = error
+            except PortError as error:
+                failure = Rejected(Reason.NOT_FOUND if error.fault is Fault.NOT_FOUND else Reason.SYSTEM, error.message)
+            is_long = is_long or _may_take_long(reply)
+
+    async def _answer(self, build: Build, question: Question) -> object:
+        match question:
+            case ReadFiles():
+                tree = await self._solve(build, question.graph)
+                return await self._trees.read(tree, question.paths, length=question.length)
+            case ResolveImages():
+                return await together(partial(self.resolve, build), question.images)
+            case ReadTime():
+                return (await self.pin(build, question.source, question.name)).changed_at // NS or None
+            case Warn():
+                for warning in question.warnings:
+                    build.progress.show(Warned(vertex=Digest(question.vertex), warning=warning))
+        return None
+
+    async def resolve(self, build: Build, query: ImageQuery) -> ResolvedImage | Unresolved:
+        try:
+            async with build.showing(query.name, self._clock) as shown:
+                return await self._sources.resolve(query, build, shown)
+        except NotAnImageError as error:
+            return Unresolved(message=error.message, converted=error.source)
+        except (Rejected, PortError) as error:
+            return Unresolved(message=error.message)
+
+    async def pin(self, build: Build, source: Source, name: str) -> Pin:
+        """Fetch a source, and return what it is. An archive without `Last-Modified` has the time of its newest file.
+        name: for the progress. Raises Rejected or PortError."""
+        graph = assemble(Output(Step(operation=source, metadata=named(name))))
+        tree = await self._solve(build, graph)
+        pin = build.pins[next(iter(graph.vertices))]
+        is_download = isinstance(fetched := pin.vertex.operation, Source) and fetched.identifier.startswith("http")
+        if is_download and not pin.changed_at:
+            return replace(pin, changed_at=min(max(await self._trees.archive_time(tree[0]), 0), self._clock.now_ns()))
+        return pin
+
+    async def _solve(self, build: Build, graph: Graph) -> Tree:
+        try:
+            return await self._solver.solve(build, graph)
+        except Failed as failed:
+            raise failed.error from failed
+
+
+def _may_take_long(reply: object) -> bool:
+    """Whether files or configurations are large, or have variables, whose values can grow with each line."""
+    texts: list[bytes] = list(reply.values()) if isinstance(reply, Mapping) else []
+    if isinstance(reply, list):
+        texts = [one.config for one in reply if isinstance(one, ResolvedImage)]
+    return sum(map(len, texts)) > _AT_ONCE_BYTES_MAX or any(b"$" in text or b"\\u0024" in text for text in texts)

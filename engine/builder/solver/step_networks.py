@@ -1,0 +1,162 @@
+"""The network namespace of a build step. To plugins and to the cluster, a step is a container without any settings.
+
+An address is in the log before it is used, so a crash leaks none. That on a network of this node is allocated in the
+transaction of the step's start. Those of the cluster and of the gateway network are known only later.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.decider import Command
+from engine.aggregates.network.network import AllocateEndpoint, NetworkState, ReleaseEndpoint
+from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
+from engine.drivers.interfaces.network import Join
+from engine.errors import Reason, Rejected
+from engine.operations.container.networking.joins import joins, needs_gateway
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.context import ReactorContext
+
+if TYPE_CHECKING:
+    from engine.reactors.swarm.agent.attachments import Guests
+
+HOST, NO_NETWORK = "host", "none"
+_DEFAULT = ("", "default")
+FindGuests = Callable[[], "Guests | None"]
+"""Returns None outside of a cluster."""
+Insist = Callable[[str, Callable[[], Awaitable[object]]], Awaitable[None]]
+"""Takes a key and some work, which is repeated later if it fails."""
+
+
+class StepNetworks:
+    """A mode is `host`, `none`, `container:ID` or a network's name."""
+
+    def __init__(self, context: ReactorContext, network: ContainerNetwork, guests: FindGuests, insist: Insist) -> None:
+        self._context = context
+        self._networks = context.views.networks
+        self._shared = network
+        self._guests = guests
+        self._insist = insist
+
+    def needs(self, step_id: str, mode: str) -> tuple[Command, ...]:
+        """Return the commands for the transaction of the step's start. Raises Rejected(NOT_FOUND)."""
+        if self._is_foreign(mode) and self._guests() is None:
+            raise Rejected(Reason.NOT_FOUND, f"network {mode} not found")
+        found = self._own(mode)
+        return (self._allocation(ContainerID(step_id), found, EndpointConfig()),) if found else ()
+
+    def releases(self, step_id: str, mode: str) -> tuple[Command, ...]:
+        """Return the commands for the transaction of the step's end."""
+        found = self._own(mode)
+        return (ReleaseEndpoint(network_id=found.network_id, container_id=ContainerID(step_id)),) if found else ()
+
+    def has_resolver(self, endpoints: Sequence[Endpoint]) -> bool:
+        """Whether one of the networks has DNS names, as every user-defined one."""
+        default = self._networks.named(DEFAULT_NETWORK)
+        return any(default is None or each.network_id != default.network_id for each in endpoints)
+
+    @asynccontextmanager
+    async def sandbox(
+        self, step_id: ContainerID, mode: str, hostname: str, *, remapped: bool
+    ) -> AsyncIterator[tuple[int, str, tuple[Endpoint, ...]]]:
+        """Yield (fd of a network namespace or -1, path of one to join, endpoints). Raises Rejected and PortError."""
+        if mode == HOST:
+            yield -1, "", ()
+            return
+        if mode.startswith("container:"):
+            donor = self._context.views.containers.find(mode.partition(":")[2])
+            if donor.status is not Status.RUNNING:
+                raise Rejected(Reason.CONFLICT, f"cannot join network of a non running container: {donor.container_id}")
+            yield -1, f"/proc/{donor.pid}/ns/net", ()
+            return
+        undo, sandboxes = AsyncExitStack(), self._context.ports.sandboxes
+        try:
+            if self._is_foreign(mode) and (guests := self._guests()) is not None:
+                admitted = await undo.enter_async_context(guests.attaching(step_id, mode, EndpointConfig()))
+                for name, config in admitted.items():
+                    await self._allocate(step_id, self._networks.find(name), config, undo)
+            joined = bool(self._endpoints(step_id))
+            netns_fd = await sandboxes.open(step_id, {}, joined=joined, remapped=remapped)
+            try:
+                if joined:
+                    await self._connect(step_id, netns_fd, hostname, undo)
+                yield netns_fd, "", self._endpoints(step_id)
+            finally:
+                os.close(netns_fd)
+                if joined:  # Registered last, so that it comes before the release of any address.
+                    undo.push_async_callback(
+                        self._shared.disconnect, step_id, self._joins(step_id, hostname), sandbox_gone=True
+                    )
+        finally:
+            with trio.CancelScope(shield=True):
+                await undo.aclose()
+
+    async def _connect(self, step_id: ContainerID, netns_fd: int, hostname: str, undo: AsyncExitStack) -> None:
+        context, shared, container = self._context, self._shared, CONTAINER.initial(step_id)
+        for endpoint in filter(shared.has_plugins, self._endpoints(step_id)):
+            await shared.plugged.attach(container, endpoint, netns_fd, f"step:{step_id}")
+        if needs_gateway(self._joins(step_id, hostname)):
+            await self._allocate(step_id, await shared.plugged.gateway(), EndpointConfig(), undo)
+        endpoints = self._endpoints(step_id)
+        await shared.join(container, netns_fd, self._joins(step_id, hostname))
+        await shared.balance(netns_fd, endpoints)
+        if self.has_resolver(endpoints):
+            upstreams = context.config.dns or context.host_profile.resolv_conf().nameservers
+            network_ids = [NetworkID(each.network_id) for each in endpoints]
+            await context.ports.resolver.serve(step_id, netns_fd, network_ids, upstreams)
+
+    async def _allocate(
+        self, step_id: ContainerID, network: NetworkState, config: EndpointConfig, undo: AsyncExitStack
+    ) -> None:
+        report = partial(self._context.report, "build", f"step:{step_id}")
+        release = ReleaseEndpoint(network_id=network.network_id, container_id=step_id)
+        undo.push_async_callback(self._insist, f"address {step_id} {network.network_id}", partial(report, release))
+        await report(self._allocation(step_id, network, config))
+
+    def _allocation(self, step_id: ContainerID, network: NetworkState, config: EndpointConfig) -> AllocateEndpoint:
+        given = config.ipam_config or EndpointIPAMConfig()
+        return AllocateEndpoint(
+            network_id=network.network_id,
+            endpoint_id=EndpointID(self._context.entropy.hex_id()),
+            container_id=step_id,
+            seed=self._context.entropy.token(6),
+            address=given.ipv4_address,
+            ipv6_address=given.ipv6_address,
+        )
+
+    def _endpoints(self, step_id: ContainerID) -> tuple[Endpoint, ...]:
+        """That of the gateway network comes last."""
+        found = [each for each in self._networks if step_id in each.endpoints]
+        found.sort(key=lambda network: network.settings.name == GATEWAY_NETWORK)
+        return tuple(each.endpoints[step_id] for each in found)
+
+    def _joins(self, step_id: ContainerID, hostname: str) -> tuple[Join, ...]:
+        return joins(self._endpoints(step_id), (), (), self._networks, name=hostname)
+
+    def _own(self, mode: str) -> NetworkState | None:
+        """Return the network of this node on which the step has an address, if there is one."""
+        found = self._networks.lookup(DEFAULT_NETWORK if mode in _DEFAULT else mode) if _is_network(mode) else None
+        return found if found and found.settings.driver_record.has_interfaces and not found.settings.of_swarm else None
+
+    def _is_foreign(self, mode: str) -> bool:
+        """Whether only the cluster can have this network. The default one is missing with `--bridge=none`."""
+        if mode in _DEFAULT or not _is_network(mode):
+            return False
+        found = self._networks.lookup(mode)
+        return found is None or found.settings.of_swarm
+
+
+def _is_network(mode: str) -> bool:
+    return mode not in (HOST, NO_NETWORK) and not mode.startswith("container:")

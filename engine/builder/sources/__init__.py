@@ -1,0 +1,1 @@
+"""Fetches the sources of a graph: images, contexts, URLs and git repositories."""

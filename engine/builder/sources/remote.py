@@ -1,0 +1,222 @@
+"""Remote sources of builds: files behind URLs, git repositories, and archives that a client uploads (`docker build - <
+context.tar`).
+
+Owns the attributes of such sources. The keys of steps depend on the contents, so each build asks the server. A
+download is kept, and used again if its ETag or `--checksum` is the same. Source: moby/buildkit
+source/http/source.go, source/git/source.go, session/upload.
+"""
+
+from __future__ import annotations
+
+import base64
+import unicodedata
+from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
+from urllib.parse import unquote, urlsplit
+
+from msgspec.structs import replace
+
+from engine.builder.results import Build, Pin, Result
+from engine.builder.session.sessions import Sessions
+from engine.builder.sources.source_cache import KeptSource
+from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissions
+from engine.drivers.interfaces.registry import Registry, WebContent, WebRequest, WebStatusError
+from engine.drivers.interfaces.repositories import Checkout, Repositories, Repository
+from engine.entropy import Entropy
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.gocompat.rfc3339 import NS
+from engine.llb.graph import Vertex, digest_of
+from engine.llb.keys import Key
+from engine.llb.operations import NONE, Copy, FileAction, Source
+from engine.printable import without_credentials
+
+UPLOADS = "buildkit-session"
+"""The host in URLs that refer to the client."""
+USER_AGENT = "buildkit/v0.13 ishmael"
+_HEADER = "http.header."
+_DEFAULT_MODE = 0o600
+
+
+class RemoteSources:
+    def __init__(
+        self, trees: BuildTrees, sessions: Sessions, registry: Registry, repositories: Repositories, entropy: Entropy
+    ) -> None:
+        self._trees = trees
+        self._sessions = sessions
+        self._registry = registry
+        self._repositories = repositories
+        self._entropy = entropy
+
+    # -- URLs ----------------------------------------------------------------------------------------------------------
+
+    async def fetch_url(self, build: Build, vertex: Vertex) -> tuple[Result, Pin]:
+        """Return a tree with one file. Raises PortError, also if the content does not match `--checksum`."""
+        source = vertex.operation
+        assert isinstance(source, Source), "only sources are fetched"
+        url, attributes = source.identifier, source.attributes
+        if urlsplit(url).hostname == UPLOADS:
+            async with aclosing(self._sessions.uploaded(build, urlsplit(url).path)) as chunks:
+                file = await self._save(build, source, WebContent(size=0, chunks=chunks))
+        else:
+            file = await self._download(build, source, await self._headers(build, url, attributes))
+        expected = attributes.get("http.checksum", "")
+        if expected and file.digest != expected:
+            words = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
+            raise PortError("download", words, fault=Fault.INVALID)
+        pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at, filename=file.filename)
+        return Result(outputs=((file.part,),)), pin
+
+    async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> KeptSource:
+        key = digest_of(repr((source, headers)).encode())
+        last = self._sessions.kept.take(build, key)
+        if last is not None and last.digest == source.attributes.get("http.checksum"):
+            return last
+        if last is not None and last.etag:
+            headers = {**headers, "If-None-Match": last.etag}
+            # Some servers ignore the condition, and others do not know HEAD.
+            with suppress(PortError):
+                async with self._registry.download(source.identifier, headers, WebRequest("HEAD")) as head:
+                    if head.is_unchanged or head.etag == last.etag:
+                        return last
+        try:
+            async with self._registry.download(source.identifier, headers) as content:
+                if not content.is_unchanged:
+                    file = await self._save(build, source, content)
+                elif last is not None and last.etag:
+                    return last
+                else:
+                    raise PortError("download", "invalid not-modified ETag", fault=Fault.INVALID)
+        except WebStatusError as error:
+            if build.settings.is_classic:
+                raise
+            url = without_credentials(source.identifier)
+            message = f"failed to download {url}: invalid response status {error.status}"
+            raise PortError("download", message, fault=error.fault) from error
+        if file.etag or file.digest == source.attributes.get("http.checksum"):
+            build.temporary.remove(file.part)
+            self._sessions.kept.keep(build, key, file)
+        return file
+
+    async def _save(self, build: Build, source: Source, content: WebContent) -> KeptSource:
+        attributes, part = source.attributes, build.temporary_part(self._entropy.hex_id())
+        named_path = attributes.get("http.filename") or urlsplit(source.identifier).path
+        is_suggested = not attributes.get("http.filename") and content.filename and not content.filename.endswith("/")
+        file = NewFile(
+            name=_file_name(content.filename if is_suggested else unquote(named_path)),
+            mode=_number(attributes, "http.perm") or _DEFAULT_MODE,
+            uid=_number(attributes, "http.uid"),
+            gid=_number(attributes, "http.gid"),
+            mtime_ns=content.modified_at_ns,
+        )
+        digest = await self._trees.save(part, file, content.chunks)
+        return KeptSource(
+            part=part, etag=content.etag, digest=digest, changed_at=content.modified_at_ns, filename=file.name
+        )
+
+    async def _headers(self, build: Build, url: str, attributes: Mapping[str, str]) -> dict[str, str]:
+        """Return the headers in the source's attributes, and the client's secret for the server."""
+        asked = {
+            name.removeprefix(_HEADER).title(): value
+            for name, value in attributes.items()
+            if name.startswith(_HEADER) and name.removeprefix(_HEADER).lower() in ("accept", "user-agent")
+        }
+        authorization = await self._web_authorization(build, url, attributes.get("http.authheadersecret", ""))
+        return {
+            "User-Agent": USER_AGENT,
+            "Accept-Encoding": "gzip",
+            **asked,
+            **({"Authorization": authorization} if authorization else {}),
+        }
+
+    async def _web_authorization(self, build: Build, url: str, secret_id: str) -> str:
+        """Return the secret that the source names, else one that is named after the host, else ""."""
+        host = urlsplit(url).hostname
+        by_host = {f"HTTP_AUTH_TOKEN_{host}": "Bearer ", f"HTTP_AUTH_HEADER_{host}": ""}
+        for name, prefix in ({secret_id: ""} if secret_id else by_host).items():
+            secret = await self._sessions.secret(build, name)
+            if secret is not None:
+                return prefix + secret.decode(errors="replace").strip()
+        if secret_id:
+            raise Rejected(Reason.NOT_FOUND, f"failed to retrieve HTTP auth secret {secret_id}: not found")
+        return ""
+
+    # -- git -----------------------------------------------------------------------------------------------------------
+
+    async def check_out(self, build: Build, vertex: Vertex) -> tuple[Result, Pin]:
+        """Return a repository's files, or those in one of its folders (`#reference:folder`)."""
+        source = vertex.operation
+        assert isinstance(source, Source), "only sources are fetched"
+        name, attributes = source.identifier.removeprefix("git://"), source.attributes
+        reference, _, folder = name.partition("#")[2].partition(":")
+        url = attributes.get("git.fullurl") or f"https://{name.partition('#')[0]}"
+        wanted = Checkout(
+            reference=reference,
+            checksum=attributes.get("git.checksum", ""),
+            keep_git=attributes.get("git.keepgitdir") == "true",
+            submodules=attributes.get("git.skipsubmodules") != "true",
+            commit_times=attributes.get("git.mtime") == "commit",
+        )
+        part = build.temporary_part(self._entropy.hex_id())
+        authorization = await self._authorization(build, url, attributes)
+        async with self._agent(build, attributes.get("git.mountsshsock", "")) as agent:
+            repository = Repository(url=url, authorization=authorization, agent=agent)
+            async with self._trees.filling(part) as directory:
+                commit = await self._repositories.check_out(repository, wanted, directory)
+        digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
+        pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * NS, commit=commit)
+        if folder.strip("/"):
+            return await self._folder(build, part, folder), pin
+        if not wanted.keep_git:
+            return Result(outputs=((part,),)), pin
+        # The index and the packs in .git are different in each checkout of the same commit.
+        identity = repr((url, replace(wanted, checksum=""), commit.id, commit.tag_id, commit.reference))
+        return Result(outputs=((part,),), key=Key(digest_of(identity.encode())), is_volatile=True), pin
+
+    async def _folder(self, build: Build, part: str, folder: str) -> Result:
+        inner = build.temporary_part(self._entropy.hex_id())
+        copy = Copy(src=folder, dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True)
+        await self._trees.edit(inner, (), [FileAction(input=NONE, copy=copy)], [(part,)])
+        return Result(outputs=((inner,),))
+
+    async def _authorization(self, build: Build, url: str, attributes: Mapping[str, str]) -> str:
+        """Return the header for a server, from the client's secrets: one for the host has priority over a general
+        one."""
+        host = urlsplit(url).netloc.rpartition("@")[2]
+        header, token = attributes.get("git.authheadersecret", ""), attributes.get("git.authtokensecret", "")
+        if not url.startswith(("http://", "https://")):
+            return ""
+        for suffix in (f".{host}", ""):
+            for name, is_token in ((header, False), (token, True)):
+                secret = await self._sessions.secret(build, f"{name}{suffix}") if name else None
+                if secret is not None and is_token:
+                    return f"basic {base64.b64encode(b'x-access-token:' + secret).decode()}"
+                if secret is not None:
+                    return secret.decode(errors="replace")
+        return ""
+
+    @asynccontextmanager
+    async def _agent(self, build: Build, agent_id: str) -> AsyncIterator[str]:
+        """Yield the path of a socket for the client's ssh agent; "" if there is none."""
+        if not agent_id or not await self._sessions.has_agent(build, agent_id):
+            yield ""
+            return
+        with self._trees.secret_directory() as secrets:
+            listener = await secrets.listen("agent", Permissions())
+            async with self._sessions.forwarding(build, agent_id, listener):
+                yield secrets.path("agent")
+
+
+def _file_name(path: str) -> str:
+    """Return the last part of a path, as the name of a file."""
+    name = path.rstrip("/").rpartition("/")[2]
+    has_controls = any(unicodedata.category(character) in ("Cc", "Cs") for character in name)
+    return "download" if has_controls or name in ("", ".", "..") else name
+
+
+def _number(attributes: Mapping[str, str], name: str) -> int:
+    """Return 0 if it is missing. Raises Rejected(INVALID)."""
+    text = attributes.get(name, "0")
+    try:
+        return int(text, 8 if text.startswith("0") and text.isdecimal() else 0)
+    except ValueError as error:
+        raise Rejected(Reason.INVALID, f"invalid {name}: {text!r}") from error

@@ -1,0 +1,358 @@
+"""Fetches the sources of a graph: images itself, the other kinds through sessions.py and remote.py.
+
+The key of a source depends only on its contents: an image's layers, or files.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus
+from engine.aggregates.values.ids import DiffID, ImageID
+from engine.aggregates.values.image.manifest import Manifest, choose, parse_image_config, parse_manifest
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import Reference
+from engine.aggregates.values.image.reference import parse as parse_reference
+from engine.builder.cache.stores import ClientStore, Content, read_document
+from engine.builder.results import Build, Imported, Pin, Result, Shown, together
+from engine.builder.session.policy_sessions import allowed_source, check_meta_request, remote_meta
+from engine.builder.session.sessions import Sessions, listed
+from engine.builder.sources.remote import RemoteSources
+from engine.dockerfile.interface import ImageQuery, ResolvedImage
+from engine.drivers.interfaces.build_trees import Tree
+from engine.drivers.interfaces.registry import Credentials
+from engine.errors import Fault, PortError, Reason, Rejected
+from engine.gocompat import regexp
+from engine.llb.graph import Vertex
+from engine.llb.graph import vertex as make_vertex
+from engine.llb.keys import source_ingredients
+from engine.llb.operations import NONE, Copy, FileAction, Source
+from engine.llb.operations import Platform as WirePlatform
+from engine.llb.source_policy import NotAnImageError
+from engine.operations.context import ReactorContext
+from engine.operations.image.facade import Images
+from engine.operations.image.pull import check_config
+from engine.planning.image.requests import PullRequest
+from engine.printable import without_credentials
+from engine.rpc.messages import to_value
+from engine.rpc.proto import buildkit_pb2 as pb
+
+_ID = regexp.compile(r"[0-9a-f]{6,64}")
+IMAGE, LAYOUT, LOCAL = "docker-image", "oci-layout", "local"
+REMOTE = ("git", "http", "https")
+_UNSUPPORTED_ATTRIBUTES = (
+    "git.bundle git.checkoutbundle git.knownsshhosts git.sig.pubkey http.sig.pubkey http.sig.signature "
+    "local.metadatatransfer"
+).split()
+"""Ignoring one would skip a check, or give other files than were asked for."""
+_GIT_CREDENTIALS = ("git.authheadersecret", "git.authtokensecret", "git.mountsshsock")
+"""Clients leave these out when they ask what a reference is, and expect the same commit afterwards."""
+INDEXES_MAX = 4
+"""Inside each other, in an OCI layout."""
+SCRATCH = "docker.io/library/scratch:latest"
+
+
+class Sources:
+    """Fetches the sources of builds, after their policies have allowed them."""
+
+    def __init__(
+        self,
+        context: ReactorContext,
+        images: Images,
+        content: Content,
+        sessions: Sessions,
+        remote: RemoteSources,
+    ) -> None:
+        self._context = context
+        self._images = images
+        self._content = content
+        self._trees = context.ports.build_trees
+        self._sessions = sessions
+        self._remote = remote
+
+    async def fetch(self, vertex: Vertex, build: Build) -> Result:
+        """Return the tree of a source. Raises Rejected or PortError."""
+        source = vertex.operation
+        assert isinstance(source, Source), "the solver tells sources from steps"
+        source = await self._allowed(source, vertex.platform, build)
+        for attribute in _UNSUPPORTED_ATTRIBUTES:
+            if source.attributes.get(attribute, "") not in ("", "false"):
+                raise Rejected(Reason.NOT_IMPLEMENTED, f"sources with the attribute {attribute} are not supported")
+        vertex = replace(vertex, operation=source)
+        build.pins[vertex.digest] = Pin(vertex=vertex)
+        kind, _, name = source.identifier.partition("://")
+        if kind == IMAGE:
+            return await self._image(name, source, build, vertex)
+        if (layout := layout_of(source)) is not None:
+            return await self._from_layout(name, layout, build, vertex)
+        if kind == LOCAL and name in build.contexts:
+            return await self._from_request(build.contexts[name], source, build)
+        if kind in REMOTE:
+            result, pin = await self._download(source, build)
+            build.pins[vertex.digest] = replace(pin, vertex=vertex)
+            return result
+        if kind == LOCAL:
+            return await self._sessions.receive(build, name, vertex)
+        raise Rejected(Reason.NOT_IMPLEMENTED, f"sources of the kind {kind}:// are not supported")
+
+    async def _allowed(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:
+        return await allowed_source(self._sessions, build, source, platform, partial(self._describe, build))
+
+    async def _describe(self, build: Build, source: Source, request: pb.SourceMetaRequest) -> pb.SourceMetaResponse:
+        """Tell a policy what a source resolves to."""
+        check_meta_request(request)
+        kind, _, name = source.identifier.partition("://")
+        response = pb.SourceMetaResponse(source=request.source)
+        async with build.showing(f"resolve {without_credentials(source.identifier)}", self._context.clock) as shown:
+            if kind in REMOTE:
+                return remote_meta(source, (await self._download(source, build))[1], request)
+            if kind in (IMAGE, LAYOUT):
+                platform = to_value(request.platform, WirePlatform) if request.HasField("platform") else None
+                query = ImageQuery(
+                    reference=name,
+                    platform=platform or build.settings.platform,
+                    mode=request.mode,
+                    name=request.name,
+                    layout=layout_of(source),
+                )
+                image = await self._resolve(query, build, shown)
+                response.image.CopyFrom(pb.ImageMeta(digest=image.digest, config=image.config))
+        return response
+
+    async def _download(self, source: Source, build: Build) -> tuple[Result, Pin]:
+        """Fetch a repository or a URL, once in a build."""
+        attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
+        key = make_vertex(replace(source, attributes=attributes)).digest
+        if key not in build.downloads:
+            fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
+            build.downloads.setdefault(key, await fetch(build, make_vertex(source)))
+        return build.downloads[key]
+
+    async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
+        """Return a context from the request, without the files that its `.dockerignore` excludes."""
+        excluded = listed(source, "local.excludepatterns")
+        if not excluded:
+            return Result(outputs=(tree,))
+        part = build.temporary_part(self._context.entropy.hex_id())
+        everything = Copy(
+            src="/", dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True, exclude=excluded
+        )
+        await self._trees.edit(part, (), [FileAction(input=NONE, copy=everything)], [tree])
+        return Result(outputs=((part,),))
+
+    async def _image(self, name: str, source: Source, build: Build, vertex: Vertex) -> Result:
+        """An image is identified by the contents of its layers: its manifest does not affect a step."""
+        if name == SCRATCH:
+            return Result(outputs=((),), key=source_ingredients(vertex, "").key)
+        wanted = _own(vertex.platform or build.settings.platform)
+        shown = Shown(build.progress, vertex.digest, self._context.clock)
+        mode = source.attributes.get("image.resolvemode", "")
+        state, digest = await self._present(name, build, wanted, shown, mode)
+        await build.hold.add(state.blobs, state.chain)
+        state, digest = await self._present(name, build, wanted, shown, mode)  # a removal may have come first
+        digest = digest or state.image_id
+        expected = source.attributes.get("image.checksum", digest)
+        if digest != expected:
+            raise Rejected(
+                Reason.INVALID, f"image digest {digest} for {name} does not match expected checksum {expected}"
+            )
+        build.keys[vertex.digest] = state.image_id
+        return _stacked(build, vertex, state.layers, digest)
+
+    async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
+        """The layers belong to no image, so they are discarded after the build unless its result has them."""
+        store, manifest, body = await self._in_layout(name, layout, build, vertex.platform or build.settings.platform)
+        config = parse_image_config(body)
+        check_config(config, len(manifest.layers))
+        layers: list[ImageLayer] = []
+        for blob, diff_id in zip(manifest.layers, config.diff_ids, strict=True):
+            await self._content.fetch(store, blob, build.hold)
+            layers.append(
+                await self._content.unpack(blob, diff_id, layers[-1].chain_id if layers else None, build.hold)
+            )
+        return _stacked(build, vertex, tuple(layers), parse_reference(name).digest)
+
+    async def _in_layout(
+        self, name: str, layout: tuple[str, str], build: Build, platform: WirePlatform
+    ) -> tuple[ClientStore, Manifest, bytes]:
+        """Return an image's manifest and configuration. name: with a digest."""
+        store = ClientStore(await self._sessions.named(build, layout[0]), f"oci:{layout[1]}")
+        digest: str = parse_reference(name).digest
+        for _ in range(INDEXES_MAX):
+            found = parse_manifest(await store.manifest(digest))
+            if isinstance(found, Manifest):
+                return store, found, await read_document(store, found.config.digest)
+            digest = choose(found, _own(platform)).descriptor.digest
+        raise Rejected(Reason.INVALID, f"{name} has too many indexes inside each other")
+
+    async def cached_layers(self, build: Build, imported: Imported, name: str) -> tuple[tuple[ImageLayer, ...], ...]:
+        """Return the layers of an imported step, verified and unpacked, for each output. Raises PortError."""
+
+        async def fetch(diff_id: DiffID) -> ImageLayer:
+            await imported.fetch(imported.blobs[diff_id])
+            return await self._content.unpack(imported.blobs[diff_id], diff_id, None, build.hold)
+
+        async with build.showing(f"loading cached layers of {name}", self._context.clock):
+            return tuple([tuple(await together(fetch, output)) for output in imported.step.layers])
+
+    async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
+        """Return the client's for a registry."""
+        return _credentials_in_request(build, reference) or await self._sessions.credentials(build, reference)
+
+    async def resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
+        """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
+        or PortError."""
+        scheme = f"{LAYOUT if query.layout else IMAGE}://"
+        store = dict(zip(("oci.session", "oci.store"), query.layout or (), strict=False))
+        source = await self._allowed(
+            Source(identifier=scheme + query.reference, attributes=store), query.platform, build
+        )
+        kind, _, name = source.identifier.partition("://")
+        if kind not in (IMAGE, LAYOUT):
+            raise NotAnImageError(query.reference, source)
+        return await self._resolve(replace(query, reference=name, layout=layout_of(source)), build, shown)
+
+    async def _resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
+        name = query.reference
+        if query.layout is not None:
+            *_, config = await self._in_layout(name, query.layout, build, query.platform)
+            return ResolvedImage(reference=name, digest=parse_reference(name).digest, config=config)
+        state, digest = await self._present(name, build, _own(query.platform), shown, query.mode)
+        assert state.config is not None, "an image that is there has a configuration"
+        config = await self._content.blobs.read(state.config.digest)
+        return ResolvedImage(reference=name, digest=digest, config=config)
+
+    async def _present(
+        self, name: str, build: Build, platform: Platform, shown: Shown, mode: str
+    ) -> tuple[ImageState, str]:
+        """Return the image for a name, and its digest in the name's repository ("" if it was never in a registry).
+
+        An image to which the user has given the name wins. Otherwise the registry decides.
+
+        Args:
+            mode: BuildKit's resolve mode. `pull` asks the registry in any case; the others mean the same here.
+        """
+        if mode not in ("", "default", "pull", "local"):
+            raise Rejected(Reason.INVALID, f"invalid resolvemode: {mode}")
+        reference = parse_reference(name).with_default_tag()
+        must_ask = (mode == "pull" or build.settings.pull) and not reference.digest
+        image_id, digest = build.resolved.get((name, platform, must_ask), (ImageID(""), ""))
+        if (state := self._context.views.images.get(image_id)) is not None:
+            return state, digest
+        if not must_ask and (state := self._local(name, platform)) is not None:
+            digest = _digest_in(state, reference)
+        else:
+            current = await self._last_base(reference, build, platform, shown, must_ask)
+            state, digest = current or await self._pull(reference, build, platform, shown, must_ask)
+        build.resolved[name, platform, must_ask] = state.image_id, digest
+        return state, digest
+
+    async def _last_base(
+        self, reference: Reference, build: Build, platform: Platform, shown: Shown, must_ask: bool
+    ) -> tuple[ImageState, str] | None:
+        """Return what an earlier build has fetched, if the registry still has the same or cannot be reached."""
+        last = self._context.views.images.last_base(reference, platform)
+        if last is None or (build.settings.is_classic and not reference.digest):
+            return None
+        state, base = last
+        if reference.digest:
+            return state, base.digest
+        credentials = await self.credentials(build, reference)
+        try:
+            digest = await self._context.ports.registry.manifest_digest(reference, credentials)
+        except PortError as error:
+            if error.fault is not Fault.UNAVAILABLE or must_ask:
+                return None  # the pull reports it, with the registry's message
+            warning = f"WARNING: using the {reference.familiar} that an earlier build has fetched: {error.message}\n"
+            shown.write(2, warning.encode())
+            return state, base.digest
+        return (state, base.digest) if digest == base.digest else None
+
+    async def _pull(
+        self, reference: Reference, build: Build, platform: Platform, shown: Shown, must_ask: bool
+    ) -> tuple[ImageState, str]:
+        images = self._context.views.images
+        request = PullRequest(
+            reference=reference,
+            platform=platform,
+            credentials=await self.credentials(build, reference),
+            is_preferred=True,
+            is_base=not build.settings.is_classic,
+        )
+        try:
+            state = images.get(await self._images.pull(request, shown.transfer, build.cause))
+        except PortError as error:
+            if must_ask or images.lookup(str(reference)) is None:
+                raise
+            raise PortError("pull", f"the local image has no {platform}: {error.message}", fault=error.fault) from error
+        if state is None:
+            raise Rejected(Reason.NOT_FOUND, f"No such image: {reference}")
+        if request.is_base and (last := images.last_base(reference, platform)) is not None:
+            return last[0], last[1].digest
+        return state, _digest_in(state, reference)
+
+    def _local(self, name: str, platform: Platform) -> ImageState | None:
+        images = self._context.views.images
+        if images.lookup(name) is None:
+            # `FROM 3fe9a1c2`: an id looks like a name on Docker Hub.
+            name = parse_reference(name).familiar_name
+            if not _ID.fullmatch(name):
+                return None
+        try:
+            found = images.for_platform(name, platform)
+        except Rejected:
+            return None
+        return found if found.status is ImageStatus.READY else None
+
+
+def layout_of(source: Source) -> tuple[str, str] | None:
+    """Return (session, store) of a source in an OCI layout of the client."""
+    if not source.identifier.startswith(f"{LAYOUT}://"):
+        return None
+    return source.attributes.get("oci.session", ""), source.attributes.get("oci.store", "")
+
+
+def _stacked(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...], digest: str) -> Result:
+    layers = layers[: _layer_limit(vertex, len(layers))]
+    build.layers |= {layer.chain_id: layer for layer in layers}
+    build.pins[vertex.digest] = Pin(vertex=vertex, digest=digest)
+    chain = tuple(layer.chain_id for layer in layers)
+    return Result(outputs=(chain,), key=source_ingredients(vertex, chain[-1] if chain else "").key)
+
+
+def _layer_limit(vertex: Vertex, layer_count: int) -> int:
+    """Return how many of an image's layers the source asks for, from the lowest. Raises Rejected(INVALID)."""
+    assert isinstance(vertex.operation, Source), "only sources have layers of images"
+    limit = vertex.operation.attributes.get("oci.layerlimit" if layout_of(vertex.operation) else "image.layerlimit")
+    if limit is None:
+        return layer_count
+    if not regexp.fullmatch(r"[1-9][0-9]{0,8}", limit):
+        raise Rejected(Reason.INVALID, f"invalid layer limit {limit}")
+    if int(limit) > layer_count:
+        raise Rejected(
+            Reason.INVALID, f"layer limit {limit} is greater than the number of layers in the image {layer_count}"
+        )
+    return int(limit)
+
+
+def _own(platform: WirePlatform) -> Platform:
+    return Platform(os=platform.os or "linux", architecture=platform.architecture, variant=platform.variant)
+
+
+def _digest_in(state: ImageState, reference: Reference) -> str:
+    """Return its digest in the image's repository; "" for one that was never in a registry."""
+    if reference.digest:
+        return reference.digest
+    prefix = f"{reference.repository}@"
+    return next((name.removeprefix(prefix) for name in sorted(state.repository_digests) if name.startswith(prefix)), "")
+
+
+def _credentials_in_request(build: Build, reference: Reference) -> Credentials | None:
+    """Return the credentials for the registry, by its host name; Docker Hub has three."""
+    given = build.settings.credentials
+    names = [reference.domain]
+    if reference.domain == "docker.io":
+        names += ["https://index.docker.io/v1/", "index.docker.io"]
+    return next((given[name] for name in names if name in given), None)

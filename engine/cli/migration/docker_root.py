@@ -1,0 +1,211 @@
+"""Reads the data root of a dockerd with overlay2 or containerd's image store, and describes its objects as requests of
+the API.
+
+Opens every file read-only. Methods raise one of UNREADABLE. Source: moby daemon/internal/{image,layer},
+daemon/container, daemon/volume, daemon/libnetwork/network.go; github.com/vbatts/tar-split.
+"""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import gzip
+import hashlib
+import json
+import os
+import tarfile
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from engine.cli.migration import bolt
+from engine.cli.migration.containerd_root import ContainerdRoot
+from engine.config.daemon import ConfigError
+
+Document = dict[str, Any]
+UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, EOFError, zlib.error)
+CHUNK_BYTES = 1 << 20
+_FILE = 1
+"""The type of a tar-split entry that stands for a file's content. The others have the tar's own bytes."""
+
+
+class DockerRoot:
+    """containerd: its root; by default that of the one which dockerd starts itself, or the folder beside `path`."""
+
+    def __init__(self, path: Path, containerd: Path | None = None) -> None:
+        self.path, self._images = path, path / "image/overlay2"
+        self._places = [containerd] if containerd else [path / "containerd/daemon", path.parent / "containerd"]
+
+    @cached_property
+    def containerd_path(self) -> Path:
+        return max(self._places, key=lambda path: ContainerdRoot(path).exists())
+
+    @cached_property
+    def _containerd(self) -> ContainerdRoot:
+        return ContainerdRoot(self.containerd_path)
+
+    def check(self) -> None:
+        """Raises ConfigError if this is no such root, or if its dockerd runs."""
+        drivers = {file.parent.name for file in self.path.glob("image/*/repositories.json")}
+        has_store = "overlay2" in drivers if drivers else self._containerd.exists()
+        if not has_store or not (self.path / "volumes/metadata.db").is_file():
+            raise ConfigError(
+                f"{self.path} is not a data root of dockerd with overlay2 or with containerd's image store, whose "
+                "place --containerd-root names. From others, move images with `docker save` and `docker load`"
+            )
+        with open(self.path / "volumes/metadata.db", "rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise ConfigError(f"a dockerd runs on {self.path}: stop it first") from error
+
+    def images(self) -> dict[str, list[str]]:
+        """Return the tags of each image by its id. A Docker that has changed its store has images in both."""
+        has_classic = (self._images / "repositories.json").is_file()
+        return self._containerd.images() | (self._classic_images() if has_classic else {})
+
+    def _classic_images(self) -> dict[str, list[str]]:
+        """Leaves out the nameless steps of builds that no container uses."""
+        found: dict[str, list[str]] = {
+            f"sha256:{name}": [] for name in sorted(os.listdir(self._images / "imagedb/content/sha256"))
+        }
+        for names in _document(self._images / "repositories.json")["Repositories"].values():
+            for name, image_id in names.items():
+                found.get(image_id, []).extend([] if "@" in name else [name])
+        steps = {path.read_text() for path in self._images.glob("imagedb/metadata/sha256/*/parent")}
+        steps -= {container["Image"] for container in self.containers()}
+        return {image_id: tags for image_id, tags in found.items() if tags or image_id not in steps}
+
+    def image_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
+        """Yield what `docker save` would. The layers have their original bytes, so the image keeps its id."""
+        if image_id in self._containerd.images():
+            for name, content in self._containerd.layout(image_id, tags):
+                yield from _member(name, [content])
+        else:
+            yield from self._classic_archive(image_id, tags)
+        yield bytes(2 * tarfile.BLOCKSIZE)
+
+    def _classic_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
+        config = (self._images / "imagedb/content" / image_id.replace(":", "/")).read_bytes()
+        chain, layers = "", []
+        for diff_id in json.loads(config)["rootfs"].get("diff_ids") or ():
+            chain = f"sha256:{hashlib.sha256(f'{chain} {diff_id}'.encode()).hexdigest()}" if chain else diff_id
+            layers.append(f"{chain.partition(':')[2]}/layer.tar")
+            parts = list(self._parts(self._images / "layerdb" / chain.replace(":", "/")))
+            yield from _member(layers[-1], parts)
+        manifest = json.dumps([{"Config": "config.json", "RepoTags": tags, "Layers": layers}]).encode()
+        for name, body in (("config.json", config), ("manifest.json", manifest)):
+            yield from _member(name, [body])
+
+    def _parts(self, layer: Path) -> Iterator[bytes | Path]:
+        files = self._diff(layer / "cache-id").resolve()
+        with gzip.open(layer / "tar-split.json.gz") as lines:
+            for entry in map(json.loads, lines):
+                if entry["type"] != _FILE:
+                    yield base64.b64decode(entry["payload"] or "")
+                elif entry.get("size"):
+                    name = entry.get("name") or os.fsdecode(base64.b64decode(entry["name_raw"]))
+                    path = Path(os.path.realpath(f"{files}/{name}"))
+                    if not path.is_relative_to(files) or not path.is_file():  # an image chose the name
+                        raise ValueError(f"{name} is not a file of its layer")
+                    yield path
+
+    def _diff(self, id_file: Path) -> Path:
+        return self.path / "overlay2" / id_file.read_text() / "diff"
+
+    def volumes(self) -> list[Document]:
+        """Return bodies for `POST /volumes/create`."""
+        found = {path.parent.name: {"Name": path.parent.name} for path in sorted(self.path.glob("volumes/*/_data"))}
+        for kept in map(json.loads, bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()):
+            found[kept["Name"]] = {**kept, "DriverOpts": kept.get("Options")}
+        return list(found.values())
+
+    def networks(self) -> list[Document]:
+        """Return bodies for `POST /networks/create`. A subnet that Docker chose is chosen anew, because Docker's
+        bridge keeps it until the next boot."""
+        entries = bolt.bucket((self.path / "network/files/local-kv.db").read_bytes(), b"libnetwork")
+        # Each value begins with its version, in eight bytes.
+        kept = [
+            json.loads(value[8:]) for key, value in entries.items() if key.startswith(b"docker/network/v1.0/network/")
+        ]
+        own = [each for each in kept if each["name"] not in ("bridge", "host", "none", "docker_gwbridge", "ingress")]
+        return [_network(each) for each in own]
+
+    def containers(self) -> list[Document]:
+        """Return dockerd's records, oldest first, because containers refer to older ones."""
+        found = [
+            {**_document(path), "HostConfig": _document(path.with_name("hostconfig.json"))}
+            for path in self.path.glob("containers/*/config.v2.json")
+        ]
+        return sorted((each for each in found if not each.get("Managed")), key=lambda each: each["Created"])
+
+    def written_by(self, container: Document) -> Path:
+        """Return the upper directory of a container."""
+        if container["Driver"] == "overlayfs":
+            return self._containerd.written_by(container["ID"])
+        return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
+
+
+def container_body(kept: Document, names: Mapping[str, str]) -> Document:
+    """Return the body for `POST /containers/create`. names: of containers and networks by their ids, which change."""
+    host = {**kept["HostConfig"], "VolumesFrom": None}
+    for key in ("NetworkMode", "PidMode", "IpcMode"):
+        kind, colon, other = (host.get(key) or "").rpartition(":")
+        host[key] = kind + colon + names.get(other, other)
+    # Anonymous and inherited volumes are asked for by name, or the container would get new ones.
+    host["Mounts"] = [each for each in host.get("Mounts") or () if each["Type"] != "volume" or each.get("Source")]
+    host["Binds"] = [bind for bind in host.get("Binds") or () if ":" in bind]
+    given = [*(each["Target"] for each in host["Mounts"]), *(bind.split(":")[1] for bind in host["Binds"])]
+    for place, point in (kept.get("MountPoints") or {}).items():
+        if place not in map(os.path.normpath, given):
+            host["Binds"].append(f"{point['Name'] or point['Source']}:{place}:{'rw' if point['RW'] else 'ro'}")
+    endpoints = {
+        name: {key: endpoint.get(key) for key in ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")}
+        for name, endpoint in (kept["NetworkSettings"].get("Networks") or {}).items()
+    }
+    borrowed = host["NetworkMode"].startswith("container:") or host.get("UTSMode") == "host"
+    config = {**kept["Config"], **({"Hostname": "", "ExposedPorts": None} if borrowed else {})}
+    return {**config, "HostConfig": host, "NetworkingConfig": {"EndpointsConfig": endpoints}}
+
+
+def _network(kept: Document) -> Document:
+    asked = [pool for key in ("ipamV4Config", "ipamV6Config") for pool in json.loads(kept.get(key) or "[]")]
+    keys = {"Subnet": "PreferredPool", "IPRange": "SubPool", "Gateway": "Gateway", "AuxiliaryAddresses": "AuxAddresses"}
+    pools = [{new: pool.get(old) for new, old in keys.items()} for pool in asked if pool["PreferredPool"]]
+    return {
+        "Id": kept["id"],
+        "Name": kept["name"],
+        "Driver": kept["networkType"],
+        "Labels": kept.get("labels"),
+        "Internal": kept.get("internal"),
+        "Attachable": kept.get("attachable"),
+        "ConfigOnly": kept.get("configOnly"),
+        "EnableIPv4": kept.get("enableIPv4"),
+        "EnableIPv6": kept.get("enableIPv6"),
+        "Options": (kept.get("generic") or {}).get("com.docker.network.generic"),
+        "IPAM": {"Driver": kept.get("ipamType"), "Config": pools},
+    }
+
+
+def _document(path: Path) -> Document:
+    return dict(json.loads(path.read_bytes()))
+
+
+def _joined(parts: Iterable[bytes | Path]) -> Iterator[bytes]:
+    for part in parts:
+        if isinstance(part, bytes):
+            yield part
+            continue
+        with part.open("rb") as file:
+            while chunk := file.read(CHUNK_BYTES):
+                yield chunk
+
+
+def _member(name: str, parts: Sequence[bytes | Path]) -> Iterator[bytes]:
+    header = tarfile.TarInfo(name)
+    header.size = sum(len(part) if isinstance(part, bytes) else part.lstat().st_size for part in parts)
+    yield header.tobuf()
+    yield from _joined(parts)
+    yield bytes(-header.size % tarfile.BLOCKSIZE)

@@ -1,0 +1,198 @@
+"""Copies the objects of a Docker that is switched off into a running engine (WIN-27).
+
+It is a client of the API, so every object passes the engine's rules and has its events. Only the files of volumes and
+containers are copied directly. Workers in the sandbox read Docker's data root (reading.py).
+ An object gets its name or its files in a last step, so an interrupted import can be
+repeated, and what exists under the same name is never replaced.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import httpx
+import trio
+
+from engine.cli.migration.docker_root import CHUNK_BYTES, UNREADABLE, DockerRoot, Document, container_body
+from engine.config.daemon import ConfigError
+from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
+from engine.drivers.linux.sandbox.trees import Bind
+from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.storage.workers import READ_TREES, TASKS
+from engine.errors import PortError
+from engine.printable import printable
+
+IMPORTED, EXISTS = "imported", "exists already"
+DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", READ_TREES)
+ARCHIVE_IMAGE = Task("engine.cli.migration.reading:archive_image", READ_TREES, imports=("encodings.ascii",))
+_DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
+"""What is read of Docker's data root. Each may be a link to another disk."""
+
+
+def import_docker(path: Path, socket: str, containerd: Path | None = None) -> None:
+    """Print a line for each object. Raises ConfigError at the end if one has failed."""
+    root = DockerRoot(path.resolve(), containerd.resolve() if containerd else None)
+    root.check()
+    trio.run(_import_all, root, socket)
+
+
+async def _import_all(root: DockerRoot, socket: str) -> None:
+    launcher, failed = Launcher(), 0
+    transport, timeout = httpx.AsyncHTTPTransport(uds=socket), httpx.Timeout(None, connect=10)
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=timeout) as client:
+        try:
+            await _check_engine(client, socket)
+            steps = await _Import(root, client, launcher).plan()
+        except httpx.HTTPError as error:
+            raise ConfigError(f"no engine at unix://{socket}: start it, or name its socket with -H") from error
+        except (PortError, *UNREADABLE) as error:
+            raise ConfigError(f"cannot read {root.path}: {error}") from error
+        for what, step in steps:
+            try:
+                outcome = await step()
+            except (httpx.HTTPError, PortError, *UNREADABLE) as error:
+                outcome, failed = f"failed: {error}", failed + 1
+            print(printable(f"{what}: {outcome}"), flush=True)
+    await launcher.retire(idle_s=0)
+    if failed:
+        raise ConfigError(f"{failed} of {len(steps)} objects were not imported; the command can be repeated")
+
+
+async def _check_engine(client: httpx.AsyncClient, socket: str) -> None:
+    if (await client.get("/version")).json()["Platform"]["Name"] != "Ishmael":
+        raise ConfigError(f"unix://{socket} belongs to another engine: name Ishmael's socket with -H")
+    info = (await client.get("/info")).json()
+    if info["Driver"] != "overlay2" or "name=userns" in info["SecurityOptions"]:
+        raise ConfigError("import-docker needs an engine with overlay2, and without userns-remap")
+
+
+Step = tuple[str, Callable[[], Awaitable[str]]]
+"""The name of an object, and the function that imports it and returns the outcome."""
+
+
+class _Import:
+    def __init__(self, root: DockerRoot, client: httpx.AsyncClient, launcher: Launcher) -> None:
+        self._root = root
+        self._client = client
+        self._launcher = launcher
+        self._unfinished_volumes: set[str] = set()
+        self._fields: dict[str, object] = {"root": str(root.path), "containerd": str(root.containerd_path)}
+        directories = (*(root.path / name for name in _DIRECTORIES), root.containerd_path)
+        self._trees = [Bind(str(path), target=str(path), optional=True) for path in directories]
+
+    async def plan(self) -> list[Step]:
+        return list(self._steps(await self._launcher.run(DESCRIBE_ROOT, self._fields, trees=self._trees)))
+
+    def _steps(self, objects: Document) -> Iterator[Step]:
+        networks, containers = objects["networks"], objects["containers"]
+        names = {each["Id"]: each["Name"] for each in networks} | {each["ID"]: each["Name"][1:] for each in containers}
+        for image_id, tags in objects["images"].items():
+            yield f"image {', '.join(tags) or image_id[7:19]}", partial(self._image, image_id, tags)
+        for volume in objects["volumes"]:
+            yield f"volume {volume['Name']}", partial(self._volume, volume)
+        for network in networks:
+            yield f"network {network['Name']}", partial(self._network, network)
+        for container in containers:
+            yield f"container {names[container['ID']]}", partial(self._container, container, names)
+
+    async def _image(self, image_id: str, tags: list[str]) -> str:
+        free = [tag for tag in tags if not await self._get(f"/images/{tag}/json")]
+        if not free and await self._get(f"/images/{image_id}/json"):
+            return EXISTS
+        fields = {"image_id": image_id, "tags": free}
+        async with self._launcher.start(ARCHIVE_IMAGE, self._fields | fields, trees=self._trees, stdout=PIPE) as worker:
+            _checked(await self._client.post("/images/load?quiet=1", content=_output(worker)))
+        return IMPORTED if free == tags else f"{IMPORTED}, without the names that are taken"
+
+    async def _volume(self, body: Document) -> str:
+        self._unfinished_volumes.add(body["Name"])
+        existed = await self._get(f"/volumes/{body['Name']}")
+        volume = _checked(await self._client.post("/volumes/create", json=body))
+        source, data = self._root.path / "volumes" / body["Name"] / "_data", Path(volume["Mountpoint"])
+        plain = volume["Driver"] == "local" and "device" not in (volume["Options"] or {})
+        users = await self._client.get(
+            "/containers/json", params={"all": 1, "filters": json.dumps({"volume": [body["Name"]]})}
+        )
+        if copies := plain and not os.listdir(data) and not users.json():
+            staged = data.with_name("importing")
+            if staged.exists():  # from an interrupted import
+                await self._launcher.run(TASKS["empty_directory"], {"directory": Bind(str(staged), writable=True)})
+                staged.rmdir()
+            staged.mkdir()
+            await self._copy(source, staged)
+            staged.rename(data)
+        self._unfinished_volumes.remove(body["Name"])
+        return IMPORTED if copies or not existed else EXISTS
+
+    async def _network(self, body: Document) -> str:
+        if (await self._get(f"/networks/{body['Name']}")).get("Name") == body["Name"]:
+            return EXISTS
+        _checked(await self._client.post("/networks/create", json=body))
+        return IMPORTED
+
+    async def _container(self, kept: Document, names: dict[str, str]) -> str:
+        name, staged, body = names[kept["ID"]], f"importing-{kept['ID']}", container_body(kept, names)
+        if (await self._get(f"/containers/{name}/json")).get("Name") == kept["Name"]:
+            return EXISTS
+        if "UpperDirError" in kept:
+            raise ValueError(kept["UpperDirError"])
+        if kept["State"]["Running"]:
+            raise ValueError("Docker has not stopped it")
+        if any(point["Name"] in self._unfinished_volumes for point in (kept.get("MountPoints") or {}).values()):
+            raise ValueError("one of its volumes was not imported")
+        image = (kept.get("ImageManifest") or {}).get("digest") or kept["Image"]
+        if (await self._get(f"/images/{body['Image']}/json")).get("Id") != (
+            await self._get(f"/images/{image}/json")
+        ).get("Id"):
+            body["Image"] = image  # the name has moved to another image
+        await self._client.delete(f"/containers/{staged}")
+        _checked(await self._client.post("/containers/create", params={"name": staged}, json=body))
+        await self._client.head(f"/containers/{staged}/archive?path=/")  # makes its read-write layer
+        made = await self._get(f"/containers/{staged}/json")
+        await self._copy(Path(kept["UpperDir"]), Path(made["GraphDriver"]["Data"]["UpperDir"]))
+        folder = Path((await self._get("/info"))["DockerRootDir"], "containers", made["Id"])
+        for log in (self._root.path / "containers" / kept["ID"]).glob("*-json.log*"):
+            folder.mkdir(0o710, parents=True, exist_ok=True)
+            shutil.copy2(log, folder / log.name.replace(kept["ID"], made["Id"]), follow_symlinks=False)
+        kernel.syncfs(made["GraphDriver"]["Data"]["UpperDir"])
+        _checked(await self._client.post(f"/containers/{staged}/rename", params={"name": name}))
+        return IMPORTED
+
+    async def _get(self, path: str) -> Document:
+        """Return an object; {} if there is none."""
+        response = await self._client.get(path)
+        return {} if response.status_code == 404 else _checked(response)
+
+    async def _copy(self, source: Path, target: Path) -> None:
+        for tree in self._trees:
+            if source.is_relative_to(tree.source):
+                await copy_files(self._launcher, Path(tree.source), source.relative_to(tree.source), target)
+                return
+        raise ValueError(f"{source} is not in Docker's data root")
+
+
+async def copy_files(launcher: Launcher, directory: Path, subpath: Path, target: Path) -> None:
+    """Copy a tree below `directory` with owners, links, holes and extended attributes, and so with the whiteouts of an
+    overlay. No link is followed, because a container that runs under live-restore may change the tree meanwhile."""
+    source = Bind(str(directory), subpath=str(subpath), follow_links=False)
+    await launcher.run(TASKS["import_tree"], {"source": source, "target": Bind(str(target), writable=True)})
+
+
+async def _output(worker: Worker) -> AsyncIterator[bytes]:
+    assert worker.stdout is not None, "PIPE was requested"
+    while chunk := await worker.stdout.receive_some(CHUNK_BYTES):
+        yield bytes(chunk)
+    await worker.outcome()
+
+
+def _checked(response: httpx.Response) -> Document:
+    """Return the last document of a response. Raises ValueError with the engine's message."""
+    last: Document = json.loads((response.content.splitlines() or [b"{}"])[-1])
+    if response.is_error or "error" in last:
+        raise ValueError(last.get("message") or last.get("error"))
+    return last

@@ -1,0 +1,13 @@
+"""The step of every command before it loads the engine. Only a rootless one imports the driver."""
+
+from __future__ import annotations
+
+from engine.config.daemon import DaemonConfig
+
+
+def reexec_if_rootless(config: DaemonConfig) -> None:
+    """With `rootless`, begin this command again in the engine's user namespace. Raises ConfigError."""
+    if config.rootless:
+        from engine.drivers.linux.host.rootless import enter
+
+        enter(config.exec_root)

@@ -1,0 +1,83 @@
+"""`ishmaeld restore`: puts a copy from `replay backup` in the place of the log.
+
+A start takes whatever its log does not know for a leftover and deletes it. After a restore, that would be every
+container that is newer than the backup. So their files are set aside first, with the former log. The copy is complete
+in the data root before anything is moved, and an interrupted restore can be repeated.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import trio
+
+from engine.aggregates.catalog import ALL_DECIDERS, DAEMON
+from engine.aggregates.decider import Cause
+from engine.aggregates.system.daemon import ReportDaemonStopped
+from engine.clock import SystemClock
+from engine.config.daemon import ConfigError
+from engine.eventlog.salvage import salvage
+from engine.eventlog.write.application import Application
+from engine.projections.containers import Containers
+from engine.projections.images import Images
+
+_LOG = ("events.db*", "archive", "views.db*", "views-events.db*")
+
+
+def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
+    """Yield what the administrator has to know. The caller holds the root. Raises ConfigError or OSError."""
+    if not (backup / "events.db").is_file() or root.resolve().is_relative_to(backup.resolve()):
+        raise ConfigError(f"{backup} is not a folder that `replay backup` has made")
+    (root / "tmp").mkdir(0o710, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=root / "tmp") as scratch:
+        staged, known, images = Path(shutil.copytree(backup, Path(scratch, "log"))), Containers(), Images()
+        if problem := salvage(staged, [known, images], "").problem:
+            raise ConfigError(f"the backup cannot be used: {problem}")
+        newer = [
+            path for kind in ("containers", "rootfs") for path in root.glob(f"{kind}/*") if not known.get(path.name)
+        ]
+        ids = ", ".join(sorted({path.name[:12] for path in newer}))
+        if newer and not force:
+            raise ConfigError(
+                f"the backup does not know the containers {ids}. The next start would kill and forget them, and delete "
+                "newer images. With --force, the containers' files are set aside"
+            )
+        trio.run(_record_stop, staged)
+        aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
+        keys = list(root.glob("keys.db*"))
+        for path in keys:
+            shutil.copy(path, aside)
+        subprocess.run(["sync", "-f", root], check=False)
+        replaced = [path for pattern in _LOG for path in root.glob(pattern)] + keys * (staged / "keys.db").exists()
+        for path in (*newer, *replaced):
+            (aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
+            path.rename(aside / path.relative_to(root))
+        for path in (
+            *staged.glob("archive"),
+            *staged.glob("keys.db"),
+            *sorted(staged.glob("events.db*"), reverse=True),
+        ):
+            path.rename(root / path.name)
+    yield f"Restored. The former log{f' and the files of {ids} are' if newer else ' is'} in {aside}."
+    if (backup / "cluster").is_dir():
+        yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
+    yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
+    if gone := sorted(each.name for each in known if each.run and not (root / "rootfs" / each.container_id).exists()):
+        yield f"These containers have lost their files; remove them and create them again: {', '.join(gone)}"
+    blobs = {path.name for path in root.glob("content/sha256/*")}
+    lost = (each for each in images if each.image_id.partition(":")[2] not in blobs)
+    if gone := sorted(name for each in lost for name in each.references or (each.image_id,)):
+        yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(gone)}"
+
+
+async def _record_stop(folder: Path) -> None:
+    """The copy of a running engine's log would look like that of a crashed one."""
+    clock = SystemClock()
+    async with Application(folder, deciders=ALL_DECIDERS, clock=clock, projections=()).running() as log:
+        for engine_id in log.live(DAEMON):
+            stopped = ReportDaemonStopped(engine_id=engine_id, at=clock.now_ns())
+            await log.execute(stopped, cause=Cause(actor="ishmaeld restore", correlation="restore"))

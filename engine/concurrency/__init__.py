@@ -1,0 +1,1 @@
+"""Building blocks for trio tasks: fault isolation, retries, and waiting for changes."""

@@ -1,0 +1,106 @@
+"""Reads facts about the host: files of /etc and /proc, and the path of the init binary."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from engine.aggregates.container.rules import RuleFacts
+from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.image.platform import Platform
+from engine.config.daemon import BUILT_IN_RUNTIMES, ConfigError, DaemonConfig
+from engine.drivers.interfaces.host import HostFacts
+from engine.errors import Rejected
+from engine.oci import seccomp
+from engine.oci.spec import HostTraits
+from engine.operations.host_profile import HostProfile
+from engine.planning.transactions import EphemeralRange
+
+LINK_VARIABLES = "DOCKER_KEEP_DEPRECATED_LEGACY_LINKS_ENV_VARS"
+"""dockerd's environment variable. Here the variables of links are on by default, and any value but 1 turns them off."""
+SECCOMP_PROFILE = Path(__file__).parents[1] / "drivers/linux/runtime/data/seccomp-default.json"
+INIT_NAMES = ("docker-init", "tini-static", "tini")
+
+
+def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> HostProfile:
+    """bootstrap.py adds the capabilities of its drivers to `rules`. Raises ConfigError."""
+    return HostProfile(
+        traits=_traits(config, facts, id_map),
+        rules=RuleFacts(
+            cpus=frozenset(os.sched_getaffinity(0)),
+            mems=facts.mems,
+            limits=facts.limits,
+            ip_forwarding=facts.ip_forwarding or config.ip_forward,
+            runtimes=frozenset({*BUILT_IN_RUNTIMES, *config.runtimes}),
+            cgroup_v2=facts.cgroup_version == "2",
+            cgroup_driver=config.cgroup_driver,
+            remapped=id_map is not None,
+        ),
+        platform=Platform(os="linux", architecture=facts.machine).normalized,
+        ephemeral=_ephemeral_range(),
+        link_variables=os.environ.get(LINK_VARIABLES, "1") == "1",
+        read_file=_read_file,
+    )
+
+
+def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> HostTraits:
+    major, minor = facts.kernel_version.split(".")[:2]
+    oom_score = int(Path("/proc/self/oom_score_adj").read_text())
+    return HostTraits(
+        machine=facts.machine,
+        kernel=(int(major), int(minor)),
+        cgroup_v2=facts.cgroup_version == "2",
+        profile=_seccomp_profile(config.seccomp_profile),
+        apparmor="apparmor" in facts.security,
+        id_map=id_map,
+        no_new_privileges=config.no_new_privileges,
+        init=config.init,
+        oom_protected=oom_score < 0,
+        oom_score_min=oom_score if config.rootless else -1000,
+        rootless=config.rootless,
+        init_path=config.init_path or _init_path(),
+        cgroup_driver=config.cgroup_driver,
+        cgroup_parent=config.cgroup_parent,
+        ulimits=config.default_ulimits,
+    )
+
+
+def _seccomp_profile(name: str) -> Mapping[str, Any] | None:
+    """Load `--seccomp-profile`: builtin, unconfined or a path. Raises ConfigError with dockerd's message."""
+    if name == "unconfined":
+        return None
+    path = SECCOMP_PROFILE if name in ("", "builtin") else Path(name)
+    try:
+        return seccomp.load(path.read_bytes())
+    except OSError as error:
+        words = (error.strerror or str(error)).lower()
+        raise ConfigError(f"opening seccomp profile ({name}) failed: open {name}: {words}") from error
+    except Rejected as error:
+        raise ConfigError(f"invalid seccomp profile ({name}): {error.message}") from error
+
+
+def _read_file(path: str) -> str:
+    """Does not wait for a container that has mounted the file and taken a lease on it."""
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
+            return file.readall().decode(errors="replace")
+    except OSError:
+        return ""
+
+
+def _ephemeral_range() -> EphemeralRange:
+    try:
+        first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+    except (OSError, ValueError):
+        return EphemeralRange()
+    return EphemeralRange(first=int(first), last=int(last))
+
+
+def _init_path() -> str:
+    for folder in ("/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/libexec/docker"):
+        for name in INIT_NAMES:
+            if os.access(f"{folder}/{name}", os.X_OK):
+                return f"{folder}/{name}"
+    return ""

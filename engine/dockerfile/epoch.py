@@ -1,0 +1,88 @@
+"""SOURCE_DATE_EPOCH: a time, or the name of a source with a time: the main context, a named one, or a stage with a
+single ADD."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any
+
+from engine.dockerfile.git import parse_git
+from engine.dockerfile.interface import Question, ReadTime
+from engine.dockerfile.stages import Conversion
+from engine.dockerfile.steps import Output, assemble
+from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.instructions import Arg, Stage, Transfer
+from engine.gocompat import regexp
+from engine.llb.operations import Source
+
+_NAME = "SOURCE_DATE_EPOCH"
+_SECONDS_MAX = 253_402_300_799  # the last second of the year 9999, the limit of most formats
+
+
+def resolve_epoch(conversion: Conversion) -> Generator[Question, Any, int | None]:
+    """Return Unix seconds, or None. The arguments then contain the number. Raises Fault."""
+    text = conversion.options.arguments.get(_NAME, conversion.globals.get(_NAME, ""))
+    if not text:
+        return None
+    if regexp.fullmatch(r"[+-]?[0-9]{1,12}", text) and 0 <= int(text) <= _SECONDS_MAX:
+        return int(text)
+    source, name = yield from _source(conversion, text)
+    epoch = (yield ReadTime(source=source, name=name)) if source is not None else None
+    conversion.set_argument(_NAME, "" if epoch is None else str(epoch))
+    return epoch
+
+
+def _source(conversion: Conversion, text: str) -> Generator[Question, Any, tuple[Source | None, str]]:
+    if text == "context":
+        return _only_source(conversion.contexts.main(())), "[internal] resolve main build context metadata"
+    context = conversion.contexts.find(text, conversion.target_platform)
+    if context is not None:
+        loaded = yield from conversion.contexts.load(context, conversion.target_platform, "default", ())
+        return _only_source(loaded.output), f"[internal] resolve SOURCE_DATE_EPOCH named context {text}"
+    for stage in conversion.dockerfile.stages:
+        if stage.name and stage.name == text.lower():
+            try:
+                source = _added(conversion, stage)
+            except Fault as fault:
+                raise fault.at(stage.ranges) from None
+            return source, f"[internal] resolve SOURCE_DATE_EPOCH source stage {stage.name}"
+    raise Fault(f"invalid SOURCE_DATE_EPOCH: {text}")
+
+
+def _only_source(output: Output | None) -> Source | None:
+    """Return the only source of a tree, if it has a time; files of a client have none."""
+    found = [one.operation for one in assemble(output).vertices.values() if isinstance(one.operation, Source)]
+    return found[0] if len(found) == 1 and not found[0].identifier.startswith("local://") else None
+
+
+def _added(conversion: Conversion, stage: Stage) -> Source:
+    """Return the source of the stage's only ADD."""
+    if conversion.expand(stage.base, conversion.globals).text != "scratch":
+        raise Fault("SOURCE_DATE_EPOCH stage must use FROM scratch")
+    values = {name: value for name, value in conversion.globals.items() if name != _NAME}
+    added = []
+    for one in stage.instructions:
+        if isinstance(one, Arg):
+            for argument in one.arguments:
+                given = conversion.options.arguments.get(argument.name)
+                if given is None and argument.value is not None:
+                    given = conversion.expand(argument.value, values).text
+                values |= {argument.name: given} if given is not None else {}
+        elif isinstance(one, Transfer) and one.is_add:
+            added.append(one)
+        else:
+            keyword = one.line.keyword
+            raise Fault(
+                f"SOURCE_DATE_EPOCH stage does not meet source-only requirements: unsupported {keyword} instruction"
+            )
+    if len(added) != 1:
+        raise Fault("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD")
+    if added[0].contents or len(added[0].sources) != 1:
+        raise Fault("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD source")
+    address = conversion.expand(added[0].sources[0], values).text
+    git = parse_git(address)
+    if git is not None and not git.is_path:
+        return git.source(keep_git=bool(added[0].keep_git), checksum=conversion.expand(added[0].checksum, values).text)
+    if not address.startswith(("http://", "https://")):
+        raise Fault("SOURCE_DATE_EPOCH stage source must be a single HTTP(S) or Git ADD")
+    return Source(identifier=address, attributes={"http.filename": address.rpartition("/")[2] or "__unnamed__"})

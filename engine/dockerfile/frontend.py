@@ -1,0 +1,230 @@
+"""The frontend's interface for the engine: takes options, yields questions, and returns a graph for each platform."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+from engine.dockerfile import classic, outline, platforms
+from engine.dockerfile.contexts import Contexts
+from engine.dockerfile.convert import convert
+from engine.dockerfile.epoch import resolve_epoch
+from engine.dockerfile.interface import (
+    BuiltImage,
+    DockerfileError,
+    ExternalFrontend,
+    Frontend,
+    InstructionError,
+    LintWarning,
+    Listing,
+    Outcome,
+    Question,
+    Request,
+    UnsupportedError,
+    Warn,
+)
+from engine.dockerfile.lint import NO_EMPTY_CONTINUATION, Choice, Linter, parse_choice
+from engine.dockerfile.options import Options, parse_options
+from engine.dockerfile.stages import Conversion, StageState
+from engine.dockerfile.steps import Output, assemble
+from engine.dockerfile.syntax import directives, lines
+from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import lines as line_ranges
+from engine.dockerfile.syntax.instructions import Dockerfile, read
+from engine.dockerfile.validate import validate_base_images, validate_casing, validate_stage_names
+from engine.llb.graph import Excerpt, SourceFile
+from engine.llb.operations import Platform
+
+T = TypeVar("T")
+SIZE_MAX = 16 << 20
+OWN_IMAGES = ("docker/dockerfile", "docker/dockerfile-upstream")
+_CAPABILITIES = frozenset(
+    f"moby.buildkit.frontend.{name}" for name in ("inputs", "subrequests", "contexts", "gitquerystring")
+)
+
+
+def build(request: Request) -> Frontend:
+    """Convert a Dockerfile. Raises DockerfileError, InstructionError, and Rejected for invalid options."""
+    capabilities = request.options.get("frontend.caps", "").split(",")
+    _check_capabilities([one for one in capabilities if "+forward" not in one])  # another frontend may have the others
+    contexts = Contexts(request)
+    file = None
+    try:
+        options = parse_options(request.options, platforms.normalized(request.platform), is_classic=request.is_classic)
+        yield from contexts.open()
+        file, vertex = yield from contexts.read_dockerfile()
+        external = None if request.is_classic else _external(request.options, file)
+        if external is not None:
+            return external
+        _check_capabilities(capabilities)
+        return (yield from _answer(request, options, contexts, file, vertex))
+    except classic.InstructionFault as fault:
+        raise InstructionError(fault.message, fault.heading) from fault
+    except Fault as fault:
+        raise DockerfileError(fault.message, fault.places, file) from fault
+
+
+def _check_capabilities(wanted: list[str]) -> None:
+    for name in filter(None, (one.partition("+")[0] for one in wanted)):
+        if name not in _CAPABILITIES:
+            raise UnsupportedError("unsupported frontend capability", "FrontendCap", name)
+
+
+def is_own(image: str) -> bool:
+    """Whether this frontend replaces an image. With a digest, the user wants exactly that image."""
+    return image.removeprefix("docker.io/").partition(":")[0] in OWN_IMAGES and "@" not in image
+
+
+def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend | None:
+    """Return the frontend that the file or the user requests, unless it is this one."""
+    command = options.get("build-arg:BUILDKIT_SYNTAX", "").strip()
+    position = None
+    if not command and (directive := directives.syntax(file.data)):
+        command, position = directive.value, Excerpt(file, directive.ranges)
+    image = command.partition(" ")[0]
+    if not image or "cmdline" in options or is_own(image):
+        return None
+    return ExternalFrontend(image=image, options={**options, "cmdline": command, "source": image}, directive=position)
+
+
+def _answer(
+    request: Request, options: Options, contexts: Contexts, file: SourceFile, vertex: str
+) -> Generator[Question, Any, Outcome]:
+    wanted = request.options.get("requestid")
+    if wanted is not None:
+        options = msgspec.structs.replace(options, platforms=())
+    match wanted:
+        case None:
+            return (yield from _images(request, options, contexts, file, vertex))
+        case outline.DESCRIBE:
+            return Outcome(metadata=outline.describe())
+        case outline.TARGETS:
+            return Outcome(metadata=outline.targets(_read(file.data, Linter(Choice(skips_all=True))), file))
+        case outline.OUTLINE:
+            linter = Linter(_choice(options, file.data))
+            target, _ = yield from _warning(_converted(request, options, contexts, file.data, linter), linter, vertex)
+            return Outcome(metadata=outline.outline(target, file))
+        case outline.LINT:
+            linter = Linter(Choice())
+            fault = None
+            try:
+                linter = Linter(_choice(options, file.data))
+                yield from _converted(request, options, contexts, file.data, linter, is_all=not options.target)
+            except Fault as found:
+                fault = found
+            return Outcome(metadata=outline.check(linter.findings, fault, file))
+    raise UnsupportedError("unsupported request", "Subrequest", wanted)
+
+
+def _images(
+    request: Request, options: Options, contexts: Contexts, file: SourceFile, vertex: str
+) -> Generator[Question, Any, Outcome]:
+    """Return a graph for each platform. Warnings are the same for all, so only the first one's are shown."""
+    built: list[BuiltImage] = []
+    for platform in options.platforms or (None,):
+        linter = Linter(_choice(options, file.data))
+        one = _image(request, options, platform, contexts, file, linter)
+        built.append((yield from (one if built else _warning(one, linter, vertex))))
+    return Outcome(images=tuple(built), multi_platform=options.is_multi_platform)
+
+
+def _warning(work: Generator[Question, Any, T], linter: Linter, vertex: str) -> Generator[Question, Any, T]:
+    """Run the work, and show the linter's findings, also if it fails."""
+    fault = None
+    try:
+        result = yield from work
+    except Fault as found:
+        fault = found
+    if linter.findings:
+        warnings = (
+            LintWarning(short=one.short, detail=one.rule.description, url=one.rule.url, ranges=one.ranges)
+            for one in linter.findings
+        )
+        yield Warn(vertex=vertex, warnings=tuple(warnings))
+    if fault is not None:
+        raise fault
+    return result
+
+
+def _image(
+    request: Request,
+    options: Options,
+    platform: Platform | None,
+    contexts: Contexts,
+    file: SourceFile,
+    linter: Linter,
+) -> Generator[Question, Any, BuiltImage]:
+    options = msgspec.structs.replace(options, platforms=(platform,) if platform else ())
+    target, conversion = yield from _converted(request, options, contexts, file.data, linter)
+    shown = platform or platforms.normalized(request.platform)
+    if options.is_classic:
+        graph, listing = classic.listed_graph(conversion, target, file)
+    else:
+        graph, listing = assemble(target.output, file), Listing()
+    return BuiltImage(
+        id=platforms.spelled(shown),
+        platform=shown,
+        graph=graph,
+        listing=listing,
+        config=target.image.render(),
+        base_config=target.base_config,
+        epoch_s=conversion.epoch_s,
+        scanned={name: assemble(output, file) for name, output in _scanned(conversion, target)},
+    )
+
+
+def _scanned(conversion: Conversion, target: StageState) -> Iterator[tuple[str, Output | None]]:
+    """Yield what `BUILDKIT_SBOM_SCAN_CONTEXT` and `_STAGE` select. Their values are true, or names of stages."""
+
+    def is_selected(stage: StageState, name: str) -> bool:
+        own = stage.arguments.get(name)
+        value = own.value if own is not None and own.value is not None else conversion.globals.get(name, "")
+        return value.lower() in ("1", "t", "true") or stage.shown_name in filter(None, value.split(","))
+
+    if is_selected(target, "BUILDKIT_SBOM_SCAN_CONTEXT"):
+        yield "context", conversion.contexts.main(conversion.context_paths)
+    for stage in target.reachable():
+        if stage is not target and stage.stage is not None and is_selected(stage, "BUILDKIT_SBOM_SCAN_STAGE"):
+            yield stage.shown_name, stage.output
+
+
+def _converted(
+    request: Request, options: Options, contexts: Contexts, data: bytes, linter: Linter, is_all: bool = False
+) -> Generator[Question, Any, tuple[StageState, Conversion]]:
+    """Return the target stage, and its conversion."""
+    dockerfile = _read(data, linter)
+    validate_stage_names(dockerfile, linter)
+    validate_casing(dockerfile, linter)
+    conversion = Conversion(dockerfile, options, contexts, linter, platforms.normalized(request.platform))
+    validate_base_images(conversion)
+    conversion.globals, conversion.declared = conversion.read_globals(options.arguments)
+    conversion.epoch_s = yield from resolve_epoch(conversion)
+    try:
+        target = yield from convert(conversion, is_all)
+    except Fault as fault:
+        raise (classic.with_heading(fault, conversion) if options.is_classic else fault) from None
+    return target, conversion
+
+
+def _read(data: bytes, linter: Linter) -> Dockerfile:
+    if not data:
+        raise Fault("the Dockerfile cannot be empty")
+    if len(data) > SIZE_MAX:
+        raise Fault(f"the Dockerfile is larger than {SIZE_MAX} bytes")
+    parsed = lines.parse(data)
+    for number in parsed.empty_continuations:
+        linter.report(NO_EMPTY_CONTINUATION, line_ranges(number, number))
+    return read(parsed, linter)
+
+
+def _choice(options: Options, data: bytes) -> Choice:
+    """Return the active rules: from the user, else from the file."""
+    if options.checks is not None:
+        return options.checks
+    found = directives.directive("check", data)
+    try:
+        return parse_choice(found.value.partition(" ")[0]) if found else Choice()
+    except Fault as fault:
+        raise fault.within("failed to parse check options") from None

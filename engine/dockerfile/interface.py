@@ -1,0 +1,217 @@
+"""The input of the Dockerfile frontend, its questions, and its result.
+
+The frontend does no I/O. It is a generator: it yields questions, the caller sends the answers, and its return value is
+the `Outcome`. If a question fails, the caller throws the error into the generator (`generator.throw`), so that the
+frontend can add the line of the Dockerfile. `drive` in this module shows the loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+from engine.aggregates.values.ids import Digest
+from engine.errors import Reason, Rejected
+from engine.llb.graph import Excerpt, Graph, Range, SourceFile
+from engine.llb.operations import Input, Platform, Source
+
+DOCKERFILE, DOCKERFILE_VERSION = "dockerfile.v0", "1.26.0"
+"""The frontend's name in requests, and the version of `docker/dockerfile` whose language it reads."""
+
+
+class Value(msgspec.Struct, frozen=True, kw_only=True):
+    """The base class of the values below."""
+
+
+class Request(Value, frozen=True):
+    """A build. options: the attributes of BuildKit's frontend `dockerfile.v0` (`filename`, `target`, `build-arg:NAME`).
+    session: of the client whose files are read. platform: the host's. inputs: graphs that the client named, with the
+    image configurations in `options` (`input-metadata:NAME`). is_classic: with the rules of Docker's classic builder
+    (docs/design/build.md)."""
+
+    options: Mapping[str, str]
+    session: str
+    platform: Platform
+    inputs: Mapping[str, Graph] = {}
+    is_classic: bool = False
+
+
+# -- questions ---------------------------------------------------------------------------------------------------------
+
+
+class ReadFiles(Value, frozen=True):
+    """Solve the graph, and read files of its result. Answer: a mapping from path to bytes, without missing files.
+    length: the maximal number of bytes of each, 0 for all."""
+
+    graph: Graph
+    paths: tuple[str, ...]
+    length: int = 0
+
+
+class ImageQuery(Value, frozen=True):
+    """The configuration of an image. mode: `pull` asks the registry also for an image that is here.
+    name: for the progress. layout: the client's OCI layout to search instead of a registry, as (session, store)."""
+
+    reference: str
+    platform: Platform
+    mode: str
+    name: str
+    layout: tuple[str, str] | None = None
+
+
+class ResolveImages(Value, frozen=True):
+    """Answer: one ResolvedImage or Unresolved for each query, in order. Resolve them concurrently."""
+
+    images: tuple[ImageQuery, ...]
+
+
+class ResolvedImage(Value, frozen=True):
+    """config: the configuration blob; digest: the manifest's or index's, "" for an image without one."""
+
+    reference: str
+    digest: str
+    config: bytes
+
+
+class Unresolved(Value, frozen=True):
+    """Why an image could not be resolved, as a message for users. converted: what a policy has made of it, if that is
+    no image."""
+
+    message: str
+    converted: Source | None = None
+
+
+class ReadTime(Value, frozen=True):
+    """The creation time of a remote source: a commit's time, or `Last-Modified`. Answer: Unix seconds or None."""
+
+    source: Source
+    name: str
+
+
+class Warn(Value, frozen=True):
+    """Show warnings with the vertex that read the Dockerfile. Answer: None."""
+
+    vertex: str
+    warnings: tuple[LintWarning, ...]
+
+
+class LintWarning(Value, frozen=True):
+    """short: the line that users see; detail and url explain the rule."""
+
+    short: str
+    detail: str = ""
+    url: str = ""
+    ranges: tuple[Range, ...] = ()
+    file: SourceFile | None = None
+
+
+Question = ReadFiles | ResolveImages | ReadTime | Warn
+T = TypeVar("T")
+Asking = Generator[Question, Any, T]
+"""A computation that needs answers."""
+
+
+# -- the outcome -------------------------------------------------------------------------------------------------------
+
+
+class Listed(Value, frozen=True):
+    """An instruction. heading: `Step 2/3 : RUN make`. vertices: those that were created from it. triggers: how many
+    ONBUILD instructions a FROM brings."""
+
+    heading: str
+    vertices: tuple[Digest, ...]
+    is_from: bool
+    triggers: int
+
+
+class Listing(Value, frozen=True):
+    """A Dockerfile as the classic builder goes through it. earlier: the results of the stages before the target.
+    unused: build arguments without an ARG."""
+
+    instructions: tuple[Listed, ...] = ()
+    earlier: tuple[Input, ...] = ()
+    unused: tuple[str, ...] = ()
+
+
+class BuiltImage(Value, frozen=True):
+    """The graph of one platform, and the configuration of its image, without `rootfs.diff_ids`, which the exporter
+    adds; config and base_config are JSON. epoch_s: SOURCE_DATE_EPOCH. scanned: stages and the context by
+    name, if the Dockerfile wants them in the SBOM. listing: only for the classic builder."""
+
+    id: str
+    platform: Platform
+    graph: Graph
+    config: bytes
+    base_config: bytes = b""
+    epoch_s: int | None = None
+    scanned: Mapping[str, Graph] = {}
+    listing: Listing = Listing()
+
+
+class Outcome(Value, frozen=True):
+    """Images to solve, in the requested order; or only metadata: the result of `--call` and `--check`. multi_platform:
+    results are named by platform even if there is only one."""
+
+    images: tuple[BuiltImage, ...] = ()
+    multi_platform: bool = False
+    metadata: Mapping[str, bytes] = {}
+
+
+class ExternalFrontend(Value, frozen=True):
+    """`# syntax=` names an image that is not Docker's Dockerfile frontend: run it with these options. directive: its
+    position; None if the user has named the image."""
+
+    image: str
+    options: Mapping[str, str]
+    directive: Excerpt | None = None
+
+
+class DockerfileError(Rejected):
+    """An error in the Dockerfile. ranges: a group of ranges of `file` for each position, innermost first."""
+
+    def __init__(
+        self, message: str, ranges: tuple[tuple[Range, ...], ...] = (), file: SourceFile | None = None
+    ) -> None:
+        super().__init__(Reason.INVALID, message)
+        self.ranges = ranges
+        self.file = file
+
+
+class InstructionError(Rejected):
+    """An error that the classic builder reports in its output, after the heading of an instruction."""
+
+    def __init__(self, message: str, heading: str) -> None:
+        super().__init__(Reason.INVALID, message)
+        self.heading = heading
+
+
+class UnsupportedError(Rejected):
+    """The frontend lacks a capability or a request, so that the client can try another way. kind: BuildKit's name of
+    the error, `FrontendCap` or `Subrequest`."""
+
+    def __init__(self, words: str, kind: str, name: str) -> None:
+        super().__init__(Reason.NOT_IMPLEMENTED, f"{words} {name}")
+        self.kind = kind
+        self.name = name
+
+
+Frontend = Generator[Question, Any, Outcome | ExternalFrontend]
+
+
+def drive(frontend: Frontend, answer: Callable[[Question], Any]) -> Outcome | ExternalFrontend:
+    """Run a frontend with a function that answers immediately: for tests, and as an example for the asynchronous
+    loop."""
+    try:
+        question = next(frontend)
+        while True:
+            try:
+                reply = answer(question)
+            except Rejected as error:
+                question = frontend.throw(error)
+            else:
+                question = frontend.send(reply)
+    except StopIteration as ended:
+        outcome: Outcome | ExternalFrontend = ended.value
+        return outcome

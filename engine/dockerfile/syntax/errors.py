@@ -1,0 +1,32 @@
+"""Errors in a Dockerfile: the message, and the positions that are added while they are raised."""
+
+from __future__ import annotations
+
+from engine.llb.graph import Position, Range
+
+Ranges = tuple[Range, ...]
+
+
+class Fault(Exception):  # noqa: N818 - it becomes a DockerfileError once the file is known
+    """An error in the Dockerfile. places: innermost first; empty until the lines are known. unmatched: the unknown
+    variables that an expansion found before it failed."""
+
+    def __init__(self, message: str, *places: Ranges, unmatched: tuple[str, ...] = ()) -> None:
+        super().__init__(message)
+        self.message = message
+        self.places = places
+        self.unmatched = unmatched
+
+    def at(self, ranges: Ranges) -> Fault:
+        """Return the same error with one more position."""
+        return Fault(self.message, *self.places, ranges)
+
+    def within(self, context: str) -> Fault:
+        """Return the same error with a prefix: `context: message`."""
+        return Fault(f"{context}: {self.message}", *self.places)
+
+
+def lines(start: int, end: int) -> Ranges:
+    """Return a range for each line from start to end; the end may be missing (0)."""
+    numbers = range(start, max(start, end) + 1)
+    return tuple(Range(start=Position(line=number), end=Position(line=number)) for number in numbers)

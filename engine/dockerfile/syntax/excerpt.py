@@ -1,0 +1,38 @@
+"""Prints the lines of a Dockerfile around an error. Source: BuildKit's solver/errdefs/source.go."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from engine.dockerfile.syntax.errors import Ranges
+
+_RULER = "--------------------\n"
+
+
+def excerpt(filename: str, lines: Sequence[str], ranges: Ranges) -> str:
+    """Return the marked lines with two to four lines around them; "" if there are none."""
+    if not ranges:
+        return ""
+    start = first = min(one.start.line for one in ranges)
+    end = max(max(one.start.line, one.end.line) for one in ranges)
+    if not 1 <= start <= len(lines):
+        return ""
+    end = min(end, len(lines))
+    padding, added = (4 if start == end else 2), 0
+    while added < padding:
+        if start > 1:
+            start -= 1
+            added += 1
+        if end != len(lines):
+            end += 1
+            added += 1
+        added += 1
+    shown = [
+        f" {number:3d} | {'>>>' if _is_meant(ranges, number) else '   '} {lines[number - 1]}\n"
+        for number in range(start, end + 1)
+    ]
+    return f"{filename}:{first}\n{_RULER}{''.join(shown)}{_RULER}"
+
+
+def _is_meant(ranges: Ranges, number: int) -> bool:
+    return any(one.start.line <= number <= max(one.start.line, one.end.line) for one in ranges)

@@ -1,0 +1,525 @@
+"""The instructions of a Dockerfile as values, and the stages that they form.
+
+Owns: the flags and the number of arguments of each instruction, and the error messages. Texts still contain variables;
+convert.py replaces them when their values are known. Source: BuildKit's frontend/dockerfile/instructions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from engine.aggregates.values.container.config import HealthConfig
+from engine.dockerfile import lint
+from engine.dockerfile.lint import Linter
+from engine.dockerfile.mounts import DeviceOptions, mounted_stage, parse_device
+from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.lines import Heredoc, Line, Parsed, parse_heredoc
+from engine.gocompat import regexp
+from engine.gocompat.strconv import duration_ns
+from engine.gocompat.text import SPACES, quoted, suggestion
+
+MILLISECOND_NS = 1_000_000
+_STAGE_NAME = regexp.compile(r"[a-z][a-z0-9-_.]*")
+_ONBUILD = regexp.compile(r"(?i)^[\t\n\f\r ]*ONBUILD[\t\n\f\r ]*")
+
+
+class Instruction(msgspec.Struct, frozen=True, kw_only=True):
+    """line: its position and text."""
+
+    line: Line
+
+    @property
+    def code(self) -> str:
+        return self.line.original.strip(SPACES)
+
+    @property
+    def ranges(self) -> Ranges:
+        return self.line.ranges
+
+
+class Pair(msgspec.Struct, frozen=True, kw_only=True):
+    """is_legacy: written `ENV name value`."""
+
+    name: str
+    value: str
+    is_legacy: bool = False
+
+
+class Argument(msgspec.Struct, frozen=True, kw_only=True):
+    """value: None without a default. description: from the comment above, after the name."""
+
+    name: str
+    value: str | None = None
+    description: str = ""
+
+
+class Arg(Instruction, frozen=True):
+    arguments: tuple[Argument, ...]
+
+
+class Env(Instruction, frozen=True):
+    pairs: tuple[Pair, ...]
+
+
+class Label(Instruction, frozen=True):
+    pairs: tuple[Pair, ...]
+
+
+class Maintainer(Instruction, frozen=True):
+    name: str
+
+
+class Transfer(Instruction, frozen=True):
+    """ADD and COPY. contents: heredocs among the sources; stage: `--from`; keep_git, unpack: None if not given."""
+
+    is_add: bool
+    sources: tuple[str, ...]
+    contents: tuple[Heredoc, ...]
+    destination: str
+    stage: str = ""
+    owner: str = ""
+    mode: str = ""
+    is_linked: bool = False
+    has_parents: bool = False
+    excluded: tuple[str, ...] = ()
+    checksum: str = ""
+    keep_git: bool | None = None
+    unpack: bool | None = None
+
+
+class Run(Instruction, frozen=True):
+    """command: the arguments, or one text for the shell. mounts: as written; stages: the `from` of each mount."""
+
+    command: tuple[str, ...]
+    is_shell: bool
+    files: tuple[Heredoc, ...] = ()
+    mounts: tuple[str, ...] = ()
+    stages: tuple[str, ...] = ()
+    network: str = "default"
+    security: str = "sandbox"
+    devices: tuple[DeviceOptions, ...] = ()
+
+
+class Command(Instruction, frozen=True):
+    """CMD and ENTRYPOINT."""
+
+    is_entrypoint: bool
+    command: tuple[str, ...]
+    is_shell: bool
+
+
+class Healthcheck(Instruction, frozen=True):
+    health: HealthConfig
+
+
+class Expose(Instruction, frozen=True):
+    ports: tuple[str, ...]
+
+
+class User(Instruction, frozen=True):
+    name: str
+
+
+class Volume(Instruction, frozen=True):
+    paths: tuple[str, ...]
+
+
+class Workdir(Instruction, frozen=True):
+    path: str
+
+
+class StopSignal(Instruction, frozen=True):
+    signal: str
+
+
+class Shell(Instruction, frozen=True):
+    command: tuple[str, ...]
+
+
+class OnBuild(Instruction, frozen=True):
+    """trigger: the text of the inner instruction, with its heredocs."""
+
+    trigger: str
+
+
+class Stage(Instruction, frozen=True):
+    """FROM and the instructions after it. name: in lower case, "" without one. platform: as written."""
+
+    base: str
+    name: str = ""
+    platform: str = ""
+    description: str = ""
+    instructions: tuple[Instruction, ...] = ()
+
+
+class Dockerfile(msgspec.Struct, frozen=True, kw_only=True):
+    """arguments: the ARGs before the first stage."""
+
+    stages: tuple[Stage, ...]
+    arguments: tuple[Arg, ...] = ()
+    escape: str = "\\"
+
+
+def read(parsed: Parsed, linter: Linter) -> Dockerfile:
+    """Split the lines into stages. Raises Fault."""
+    arguments: list[Arg] = []
+    stages: list[Stage] = []
+    inner: list[Instruction] = []
+    for line in parsed.lines:
+        try:
+            instruction = parse_instruction(line, linter)
+        except Fault as fault:
+            raise fault.within(f"dockerfile parse error on line {line.start}") from None
+        if isinstance(instruction, Stage):
+            if stages:
+                stages[-1] = msgspec.structs.replace(stages[-1], instructions=tuple(inner))
+            stages.append(instruction)
+            inner = []
+        elif stages:
+            inner.append(instruction)
+        elif isinstance(instruction, Arg):
+            arguments.append(instruction)
+        else:
+            raise Fault("no build stage in current context", line.ranges)
+    if not stages:
+        raise Fault("dockerfile contains no stages to build")
+    stages[-1] = msgspec.structs.replace(stages[-1], instructions=tuple(inner))
+    return Dockerfile(stages=tuple(stages), arguments=tuple(arguments), escape=parsed.escape)
+
+
+def parse_instruction(line: Line, linter: Linter) -> Instruction:
+    """Raises Fault with the line's ranges."""
+    parser = _PARSERS.get(line.keyword.lower(), _unknown)
+    try:
+        return parser(line, linter.within(line.comments))
+    except Fault as fault:
+        raise fault.at(line.ranges) from None
+
+
+def _unknown(line: Line, linter: Linter) -> Instruction:
+    known = [name.upper() for name in _PARSERS]
+    raise Fault(f"unknown instruction: {line.keyword}" + suggestion(line.keyword, known, False))
+
+
+def _described(comments: Sequence[str], name: str) -> str:
+    """`# name text` above an ARG or a stage describes it."""
+    return next((one.removeprefix(f"{name} ") for one in comments if name and one.startswith(f"{name} ")), "")
+
+
+def _check_description(what: str, names: Sequence[str], line: Line, linter: Linter) -> None:
+    if line.comments and names and line.comments[-1].split(" ")[0] not in names:
+        example = names[0] if len(names) == 1 else "<arg_key>"
+        linter.report(lint.INVALID_DEFINITION_DESCRIPTION, line.ranges, what, example)
+
+
+# -- flags -------------------------------------------------------------------------------------------------------------
+
+_TEXT, _SWITCH, _LIST = "text", "switch", "list"
+
+
+class _Flags(msgspec.Struct, frozen=True):
+    """The given flags, by name."""
+
+    values: Mapping[str, tuple[str, ...]]
+
+    def text(self, name: str, default: str = "") -> str:
+        return self.values.get(name, (default,))[0]
+
+    def switch(self, name: str) -> bool | None:
+        return self.values[name][0] == "true" if name in self.values else None
+
+    def all(self, name: str) -> tuple[str, ...]:
+        return self.values.get(name, ())
+
+
+def _flags(line: Line, **known: str) -> _Flags:
+    """Compare the flags with those of the instruction. Raises Fault."""
+    values: dict[str, tuple[str, ...]] = {}
+    kinds = {name.replace("_", "-"): kind for name, kind in known.items()}
+    for flag in line.flags:
+        spelled, equals, value = flag.partition("=")
+        name = spelled[2:]
+        kind = kinds.get(name)
+        if kind is None:
+            raise Fault(f"unknown flag: {spelled}" + suggestion(name, kinds))
+        if name in values and kind != _LIST:
+            raise Fault(f"duplicate flag specified: {spelled}")
+        if (equals and not value and kind == _SWITCH) or (not equals and kind != _SWITCH):
+            raise Fault(f"missing a value on flag: {spelled}")
+        if kind == _SWITCH:
+            if value.lower() not in ("true", "false", ""):
+                raise Fault(f"expecting boolean value for flag {spelled}, not: {value}")
+            value = value.lower() or "true"
+        values[name] = (*values.get(name, ()), value)
+    return _Flags(values)
+
+
+def _need_one(line: Line) -> str:
+    if len(line.arguments.values) != 1:
+        raise Fault(f"{line.keyword.upper()} requires exactly one argument")
+    return line.arguments.values[0]
+
+
+def _need_some(line: Line) -> tuple[str, ...]:
+    if not line.arguments.values:
+        raise Fault(f"{line.keyword.upper()} requires at least one argument")
+    return line.arguments.values
+
+
+# -- one parser for each -----------------------------------------------------------------------------------------------
+
+
+def _from(line: Line, linter: Linter) -> Stage:
+    values = line.arguments.values
+    if len(values) == 3 and values[2] != values[2].lower():
+        linter.report(lint.STAGE_NAME_CASING, line.ranges, values[2])
+    if len(values) >= 3:
+        keyword, word = line.keyword, values[1]
+        same = (keyword == keyword.lower() and word == word.lower()) or (
+            keyword != keyword.lower() and (keyword != keyword.upper() or word == word.upper())
+        )
+        if not same:
+            linter.report(lint.FROM_AS_CASING, line.ranges, word, keyword)
+    name = ""
+    if len(values) == 3 and values[1].lower() == "as":
+        name = values[2].lower()
+        if not _STAGE_NAME.fullmatch(name):
+            raise Fault(
+                f"invalid name for build stage: {quoted(values[2])}, name can't start with a number or contain symbols"
+            )
+    elif len(values) != 1:
+        raise Fault("FROM requires either one or three arguments")
+    platform = _flags(line, platform=_TEXT).text("platform")
+    if name:
+        _check_description("FROM", (name,), line, linter)
+    described = _described(line.comments, name)
+    return Stage(line=line, base=values[0], name=name, platform=platform, description=described)
+
+
+def _arg(line: Line, linter: Linter) -> Arg:
+    arguments = []
+    for word in _need_some(line):
+        name, equals, value = word.partition("=")
+        if equals and not name:
+            raise Fault("ARG names can not be blank")
+        described = _described(line.comments, name)
+        arguments.append(Argument(name=name, value=value if equals else None, description=described))
+    _check_description("ARG", [one.name for one in arguments], line, linter)
+    return Arg(line=line, arguments=tuple(arguments))
+
+
+def _pairs(line: Line) -> tuple[Pair, ...]:
+    _flags(line)
+    values = _need_some(line)
+    if any(not name for name in values[::3]):
+        raise Fault(f"{line.keyword.upper()} names can not be blank")
+    threes = zip(values[::3], values[1::3], values[2::3], strict=True)
+    return tuple(Pair(name=name, value=value, is_legacy=not equals) for name, value, equals in threes)
+
+
+def _env(line: Line, linter: Linter) -> Env:
+    return Env(line=line, pairs=_pairs(line))
+
+
+def _label(line: Line, linter: Linter) -> Label:
+    return Label(line=line, pairs=_pairs(line))
+
+
+def _maintainer(line: Line, linter: Linter) -> Maintainer:
+    linter.report(lint.MAINTAINER_DEPRECATED, line.ranges)
+    name = _need_one(line)
+    _flags(line)
+    return Maintainer(line=line, name=name)
+
+
+def _transfer(line: Line, linter: Linter) -> Transfer:
+    values = line.arguments.values
+    what = line.keyword.upper()
+    if len(values) < 2:
+        raise Fault(
+            f"{what} requires at least two arguments, but only one was provided. Destination could not be determined"
+        )
+    if what == "ADD":
+        own = {"keep_git_dir": _SWITCH, "checksum": _TEXT, "unpack": _SWITCH}
+    else:
+        own = {"from": _TEXT, "parents": _SWITCH}
+    flags = _flags(line, chown=_TEXT, chmod=_TEXT, link=_SWITCH, exclude=_LIST, **own)
+    if _as_heredoc(values[-1]) is not None:
+        raise Fault(f"{what} cannot accept a heredoc as a destination")
+    given = {heredoc.name: heredoc for heredoc in line.heredocs}
+    named = [_as_heredoc(value) for value in values[:-1]]
+    return Transfer(
+        line=line,
+        is_add=what == "ADD",
+        sources=tuple(value for value, one in zip(values, named, strict=False) if one is None),
+        contents=tuple(given.get(one.name, one) for one in named if one is not None),
+        destination=values[-1],
+        stage=flags.text("from"),
+        owner=flags.text("chown"),
+        mode=flags.text("chmod"),
+        is_linked=flags.switch("link") or False,
+        has_parents=flags.switch("parents") or False,
+        excluded=flags.all("exclude"),
+        checksum=flags.text("checksum"),
+        keep_git=flags.switch("keep-git-dir"),
+        unpack=flags.switch("unpack"),
+    )
+
+
+def _as_heredoc(word: str) -> Heredoc | None:
+    try:
+        return parse_heredoc(word)
+    except Fault:
+        return None
+
+
+def _run(line: Line, linter: Linter) -> Run:
+    flags = _flags(line, mount=_LIST, network=_TEXT, security=_TEXT, device=_LIST)
+    mounts, network, security = flags.all("mount"), flags.text("network", "default"), flags.text("security", "sandbox")
+    devices = tuple(parse_device(device) for device in flags.all("device"))
+    stages = tuple(mounted_stage(mount) for mount in mounts)
+    if network not in ("default", "none", "host"):
+        raise Fault(f"invalid network mode {quoted(network)}")
+    if security not in ("insecure", "sandbox"):
+        raise Fault(f"security {quoted(security)} is not valid")
+    return Run(
+        line=line,
+        command=line.arguments.values,
+        is_shell=not line.arguments.is_json,
+        files=line.heredocs,
+        mounts=mounts,
+        stages=stages,
+        network=network,
+        security=security,
+        devices=devices,
+    )
+
+
+def _command(line: Line, linter: Linter) -> Command:
+    _flags(line)
+    return Command(
+        line=line,
+        is_entrypoint=line.keyword.upper() == "ENTRYPOINT",
+        command=line.arguments.values,
+        is_shell=not line.arguments.is_json,
+    )
+
+
+def _healthcheck(line: Line, linter: Linter) -> Healthcheck:
+    kind, *command = _need_some(line)
+    kind = kind.upper()
+    if kind == "NONE":
+        if command:
+            raise Fault("HEALTHCHECK NONE takes no arguments")
+        return Healthcheck(line=line, health=HealthConfig(test=("NONE",)))
+    flags = _flags(line, interval=_TEXT, timeout=_TEXT, start_period=_TEXT, start_interval=_TEXT, retries=_TEXT)
+    if kind != "CMD":
+        raise Fault(f"Unknown type {quoted(kind)} in HEALTHCHECK (try CMD)")
+    if not command:
+        raise Fault("Missing command after HEALTHCHECK CMD")
+    health = HealthConfig(
+        test=("CMD" if line.arguments.is_json else "CMD-SHELL", *command),
+        interval=_duration(flags, "interval"),
+        timeout=_duration(flags, "timeout"),
+        start_period=_duration(flags, "start-period"),
+        start_interval=_duration(flags, "start-interval"),
+        retries=_retries(flags.text("retries")),
+    )
+    return Healthcheck(line=line, health=health)
+
+
+def _duration(flags: _Flags, name: str) -> int:
+    """Return nanoseconds; 0 for the default."""
+    text = flags.text(name)
+    try:
+        duration = duration_ns(text) if text else 0
+    except ValueError as error:
+        raise Fault(str(error)) from error
+    if duration and duration < MILLISECOND_NS:
+        raise Fault(f"Interval {quoted(name)} cannot be less than 1ms")
+    return duration
+
+
+def _retries(text: str) -> int:
+    if not text:
+        return 0
+    if not regexp.fullmatch(r"[+-]?[0-9]+", text):
+        raise Fault(f"strconv.ParseInt: parsing {quoted(text)}: invalid syntax")
+    if len(text) > 18 or not -(1 << 31) <= int(text) < 1 << 31:
+        raise Fault(f"strconv.ParseInt: parsing {quoted(text)}: value out of range")
+    if int(text) < 0:
+        raise Fault(f"--retries cannot be negative ({int(text)})")
+    return int(text)
+
+
+def _expose(line: Line, linter: Linter) -> Expose:
+    ports = _need_some(line)
+    _flags(line)
+    return Expose(line=line, ports=tuple(sorted(ports)))
+
+
+def _user(line: Line, linter: Linter) -> User:
+    name = _need_one(line)
+    _flags(line)
+    return User(line=line, name=name)
+
+
+def _volume(line: Line, linter: Linter) -> Volume:
+    paths = tuple(path.strip(SPACES) for path in _need_some(line))
+    _flags(line)
+    if not all(paths):
+        raise Fault("VOLUME specified can not be an empty string")
+    return Volume(line=line, paths=paths)
+
+
+def _workdir(line: Line, linter: Linter) -> Workdir:
+    path = _need_one(line)
+    _flags(line)
+    return Workdir(line=line, path=path)
+
+
+def _stop_signal(line: Line, linter: Linter) -> StopSignal:
+    return StopSignal(line=line, signal=_need_one(line))
+
+
+def _shell(line: Line, linter: Linter) -> Shell:
+    _flags(line)
+    command = _need_some(line)
+    if not line.arguments.is_json:
+        raise Fault("SHELL requires the arguments to be in JSON form")
+    return Shell(line=line, command=command)
+
+
+def _on_build(line: Line, linter: Linter) -> OnBuild:
+    inner = _need_some(line)[0].strip(SPACES).upper()
+    _flags(line)
+    if inner == "ONBUILD":
+        raise Fault("Chaining ONBUILD via `ONBUILD ONBUILD` isn't allowed")
+    if inner in ("MAINTAINER", "FROM"):
+        raise Fault(f"{inner} isn't allowed as an ONBUILD trigger")
+    heredocs = "".join(f"\n{one.content}{one.name}" for one in line.heredocs)
+    return OnBuild(line=line, trigger=_ONBUILD.sub("", line.original) + heredocs)
+
+
+_PARSERS: Mapping[str, Callable[[Line, Linter], Instruction]] = {
+    "add": _transfer,
+    "arg": _arg,
+    "cmd": _command,
+    "copy": _transfer,
+    "entrypoint": _command,
+    "env": _env,
+    "expose": _expose,
+    "from": _from,
+    "healthcheck": _healthcheck,
+    "label": _label,
+    "maintainer": _maintainer,
+    "onbuild": _on_build,
+    "run": _run,
+    "shell": _shell,
+    "stopsignal": _stop_signal,
+    "user": _user,
+    "volume": _volume,
+    "workdir": _workdir,
+}

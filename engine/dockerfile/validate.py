@@ -1,0 +1,50 @@
+"""Rules for the whole file, checked before the conversion."""
+
+from __future__ import annotations
+
+from engine.aggregates.values.image import reference as references
+from engine.dockerfile import lint
+from engine.dockerfile.lint import Linter
+from engine.dockerfile.stages import Conversion
+from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.instructions import Dockerfile
+from engine.errors import Rejected
+from engine.gocompat.text import quoted
+
+_RESERVED = frozenset({"context", "scratch"})
+
+
+def validate_stage_names(dockerfile: Dockerfile, linter: Linter) -> None:
+    seen: set[str] = set()
+    for stage in dockerfile.stages:
+        if stage.name in _RESERVED:
+            linter.report(lint.RESERVED_STAGE_NAME, stage.ranges, quoted(stage.name))
+        if stage.name in seen:
+            linter.report(lint.DUPLICATE_STAGE_NAME, stage.ranges, quoted(stage.name))
+        seen |= {stage.name} if stage.name else set()
+
+
+def validate_casing(dockerfile: Dockerfile, linter: Linter) -> None:
+    """Keywords should be written like the majority of them; if both spellings are equally frequent, in capitals."""
+    every = [one for stage in dockerfile.stages for one in (stage, *stage.instructions)]
+    lower = sum(one.line.keyword == one.line.keyword.lower() for one in every)
+    upper = sum(one.line.keyword == one.line.keyword.upper() for one in every)
+    for one in every:
+        keyword = one.line.keyword
+        wanted, words = (keyword.lower(), "lowercase") if lower > upper else (keyword.upper(), "uppercase")
+        if keyword != wanted:
+            linter.report(lint.CONSISTENT_INSTRUCTION_CASING, one.ranges, keyword, words)
+
+
+def validate_base_images(conversion: Conversion) -> None:
+    """Every FROM should name an image without arguments of the user."""
+    try:
+        values, _ = conversion.read_globals({})
+        for stage in conversion.dockerfile.stages:
+            name = conversion.expand(stage.base, values).text
+            try:
+                references.parse(name)
+            except Rejected:
+                conversion.linter.report(lint.INVALID_DEFAULT_ARG_IN_FROM, stage.ranges, stage.base)
+    except Fault:
+        return  # the same error occurs again with the user's arguments, and is reported then

@@ -1,0 +1,79 @@
+"""Port: compares one part of the system with the log, and repairs it. The driver that made the objects inspects them,
+because only it knows what it requested from the kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+import msgspec
+
+from engine.aggregates.values.drift import Difference
+from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.interfaces.network import Join, NetworkSpec
+
+
+class LiveEndpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """An endpoint of a running container with the process `pid`."""
+
+    container_id: ContainerID
+    pid: int
+    join: Join
+
+
+class Holder(msgspec.Struct, frozen=True, kw_only=True):
+    """A container as the kernel should have it. lives: its process runs, or is about to. rests: no operation is in
+    progress, so everything that it should have must exist. begun: it was started once, so it has a read-write layer."""
+
+    container_id: ContainerID
+    run: int
+    lives: bool
+    starting: bool
+    rests: bool
+    begun: bool
+
+
+class Ledger(msgspec.Struct, frozen=True, kw_only=True):
+    """What must exist according to the log, and what may exist because an operation is in progress.
+
+    networks: must exist; changing: may exist. endpoints: of running containers without an operation, must exist;
+    leased: endpoint ids that may. ports: may be published. volumes: with their options; mounted: used by a running
+    container; in_use: may be mounted. recovering: no operation is in progress except those that an earlier engine left.
+    """
+
+    networks: tuple[NetworkSpec, ...] = ()
+    changing: tuple[NetworkSpec, ...] = ()
+    endpoints: tuple[LiveEndpoint, ...] = ()
+    leased: frozenset[str] = frozenset()
+    ports: frozenset[PublishedPort] = frozenset()
+    leases: tuple[tuple[NetworkID, ContainerID], ...] = ()
+    port_leases: tuple[ContainerID, ...] = ()
+    containers: Mapping[ContainerID, Holder] = {}
+    volumes: Mapping[VolumeName, Mapping[str, str]] = {}
+    mounted: frozenset[VolumeName] = frozenset()
+    in_use: frozenset[VolumeName] = frozenset()
+    layers: frozenset[str] = frozenset()
+    leased_layers: frozenset[str] = frozenset()
+    recovering: bool = False
+
+
+class Inspector(Protocol):
+    """Compares one part of the system with the log."""
+
+    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+        """Return all differences; those on which others depend come first. Changes nothing. The result may include
+        changes in progress, so the caller checks twice."""
+        ...
+
+    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+        """Repair the difference according to the log. Idempotent. Raises PortError if that is impossible."""
+        ...
+
+
+class WatchingInspector(Inspector, Protocol):
+    """An inspector that notices when another program changes its part of the system."""
+
+    async def wait_for_change(self) -> None:
+        """Return when a look may find a new difference. A change since the last call is not missed."""
+        ...

@@ -1,0 +1,99 @@
+"""The record of all ports: one driver for each. bootstrap.py or a simulation chooses them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+import trio
+
+from engine.aggregates.values.network.drivers import DEFAULT_IPAM, NULL_IPAM, Available
+from engine.config.daemon import DaemonConfig
+from engine.drivers.interfaces.build_trees import BuildTrees
+from engine.drivers.interfaces.drift import Inspector, WatchingInspector
+from engine.drivers.interfaces.host import Host, ProcessTable
+from engine.drivers.interfaces.identities import HostDevices, Identities
+from engine.drivers.interfaces.logs import Logs
+from engine.drivers.interfaces.network import Networks, Resolver, Sandboxes
+from engine.drivers.interfaces.peers import PeerNetwork
+from engine.drivers.interfaces.plugins import IPAM, NETWORK, PluginFiles, Plugins, exists
+from engine.drivers.interfaces.registry import Registry
+from engine.drivers.interfaces.repositories import Repositories
+from engine.drivers.interfaces.runtime import Checkpoints, Meter, Runtime, Streams
+from engine.drivers.interfaces.storage import (
+    BlobStore,
+    ContainerFolders,
+    Files,
+    ImageArchives,
+    LayerStore,
+    RootFilesystems,
+)
+from engine.drivers.interfaces.volume import HostPaths, Volumes
+
+if TYPE_CHECKING:
+    from engine.drivers.interfaces.network_plugins import NetworkPlugins
+    from engine.drivers.interfaces.nri import NriPlugins
+    from engine.drivers.interfaces.swarm import SwarmDrivers
+
+
+class Drivers(msgspec.Struct, frozen=True, kw_only=True):
+    """One driver for each port.
+
+    begin: starts the background tasks of the drivers in the engine's nursery; returns when the drivers are ready.
+    leave_clients_attached: keeps attached clients connected to their containers when the engine ends.
+    """
+
+    host: Host
+    runtime: Runtime
+    streams: Streams
+    meter: Meter
+    identities: Identities
+    devices: HostDevices
+    blobs: BlobStore
+    layers: LayerStore
+    archives: ImageArchives
+    rootfs: RootFilesystems
+    build_trees: BuildTrees
+    files: Files
+    folders: ContainerFolders
+    volumes: Volumes
+    host_paths: HostPaths
+    networks: Networks
+    sandboxes: Sandboxes
+    resolver: Resolver
+    logs: Logs
+    inspectors: tuple[Inspector, ...]
+    """Compare networks and mounts with the log."""
+    process_table: ProcessTable
+    registry: Registry
+    plugins: Plugins
+    plugin_files: PluginFiles
+    network_plugins: Callable[[], NetworkPlugins]
+    """Loads the driver."""
+    repositories: Repositories
+    peers: PeerNetwork
+    swarm: Callable[[], SwarmDrivers]
+    """Loads the drivers at the first call."""
+    begin: Callable[[trio.Nursery], Awaitable[None]]
+    leave_clients_attached: Callable[[], None]
+    configure: Callable[[DaemonConfig], None]
+    """Applies a reloaded configuration."""
+    watching_inspector: WatchingInspector | None = None
+    """The one of `inspectors` whose differences are repaired as soon as they appear."""
+    nri: Callable[[], NriPlugins] | None = None
+    """Loads the driver."""
+    checkpoints: Checkpoints | None = None
+    """Only in experimental mode."""
+    end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    """Ends the processes of drivers that would outlive the engine, and all containers with them."""
+
+
+async def network_drivers(ports: Drivers, driver: str, ipam: str, options: Mapping[str, str]) -> Available:
+    """Return the built-in drivers, and the two that a new network names if they are plugins. Raises PortError."""
+    drivers, ipams = dict(ports.networks.drivers), {DEFAULT_IPAM, NULL_IPAM}
+    if driver and driver not in drivers and await exists(ports.plugins, driver, NETWORK):
+        drivers[driver] = await ports.network_plugins().network_driver(driver, options)
+    if ipam and ipam not in ipams and await exists(ports.plugins, ipam, IPAM):
+        ipams.add(ipam)
+    return Available(drivers=drivers, ipams=frozenset(ipams))

@@ -1,0 +1,42 @@
+"""Ports: the user of a process, and the devices of the host. Both only read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.oci.cdi import Specification
+from engine.oci.resources import DeviceNode
+from engine.oci.spec import Identity
+
+
+class Identities(Protocol):
+    """Users and groups, from the container's own files."""
+
+    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
+        """Resolve Docker's `user[:group]`, by name or number, and additional groups. pid: use that process's root
+        instead (a running container). Raises PortError(INVALID) `unable to find user x: no matching entries in passwd
+        file`."""
+        ...
+
+
+class HostDevices(Protocol):
+    """Devices under the host's /dev."""
+
+    async def find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
+        """Return the device at a path, or all devices below a directory. Raises PortError(INVALID) if the path is not a
+        device."""
+        ...
+
+    async def all(self) -> tuple[DeviceNode, ...]:
+        """Return all devices, for privileged containers."""
+        ...
+
+    async def numbers(self, path: str) -> tuple[int, int]:
+        """Return (major, minor) of a path. Raises PortError if it does not exist."""
+        ...
+
+    async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
+        """Return the CDI specifications in these folders, and a sentence for each invalid file."""
+        ...

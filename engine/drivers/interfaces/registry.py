@@ -1,0 +1,164 @@
+"""Port: an OCI distribution registry."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol
+
+import msgspec
+
+from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.image.reference import Reference
+from engine.drivers.interfaces.storage import Descriptor
+from engine.errors import PortError
+
+
+class Credentials(msgspec.Struct, frozen=True, kw_only=True):
+    """The user of one request; never stored or printed. meta: headers that the client sends to the registry
+    (`X-Meta-...`)."""
+
+    username: str = ""
+    password: str = ""
+    identity_token: str = ""
+    registry_token: str = ""
+    meta: Mapping[str, str] = {}
+
+    @property
+    def secret(self) -> Credentials | None:
+        """Return the credentials if they can authenticate the user, else None."""
+        return self if self.username or self.password or self.identity_token or self.registry_token else None
+
+    def __repr__(self) -> str:
+        return "Credentials(***)"
+
+
+class RemoteManifest(msgspec.Struct, frozen=True, kw_only=True):
+    descriptor: Descriptor
+    body: bytes
+
+
+class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
+    """A repository that a search found. is_automated: as the registry reports it; Docker Hub no longer has automated
+    builds."""
+
+    name: str = ""
+    description: str = ""
+    star_count: int = 0
+    is_official: bool = False
+    is_automated: bool = False
+
+
+class WebContent(msgspec.Struct, frozen=True, kw_only=True):
+    """What a URL has. Optional fields are 0 or "" where the server does not say.
+
+    Attributes:
+        size: In bytes.
+        modified_at_ns: The time of its last change.
+        filename: What the server suggests in `Content-Disposition`. It may be any text.
+        is_unchanged: The answer to a conditional request is 304, and has no content.
+    """
+
+    size: int
+    chunks: AsyncIterator[bytes]
+    modified_at_ns: int = 0
+    etag: str = ""
+    filename: str = ""
+    is_unchanged: bool = False
+
+
+class WebStatusError(PortError):
+    """A web server has answered with the status of an error."""
+
+    status = 0
+
+
+class WebRequest(msgspec.Struct, frozen=True):
+    method: str = "GET"
+    body: bytes | AsyncIterator[bytes] | None = None
+
+
+GET = WebRequest()
+
+
+class Registry(Protocol):
+    """Reads from and writes to a registry. The driver handles mirrors, authentication and TLS."""
+
+    async def manifest(
+        self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
+    ) -> RemoteManifest:
+        """Return the manifest or index of a tag or digest, with its digest verified. to_pull: use Docker's error
+        messages for a pull (a denied repository is reported as not found), else the registry's. Raises PortError
+        NOT_FOUND, UNAUTHORIZED, FORBIDDEN, UNAVAILABLE (registry down)."""
+        ...
+
+    async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
+        """Return the digest that the registry gives for a tag, or "" if it gives none. Docker Hub does not count this
+        as a pull. Raises PortError like `manifest`."""
+        ...
+
+    def blob(
+        self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
+    ) -> AsyncIterator[bytes]:
+        """Stream a blob, from `offset` on if the server supports ranges. Not verified here."""
+        ...
+
+    def blob_range(
+        self, reference: Reference, digest: Digest, credentials: Credentials | None, start: int, end: int
+    ) -> AsyncGenerator[bytes, None]:
+        """Stream exactly the bytes of a blob from `start` up to `end`, with one attempt. They are not verified here.
+
+        Raises:
+            PortError: The request failed, or the server did not send this range.
+        """
+        ...
+
+    async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]: ...
+
+    async def has_blob(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bool:
+        """Whether the repository already has the blob."""
+        ...
+
+    async def mount_blob(
+        self, reference: Reference, descriptor: Descriptor, source_path: str, credentials: Credentials | None
+    ) -> bool:
+        """Ask the registry to copy a blob from another of its repositories (`library/alpine`). Returns False if it does
+        not; the blob must then be pushed."""
+        ...
+
+    async def push_blob(
+        self,
+        reference: Reference,
+        descriptor: Descriptor,
+        source: Callable[[int], AsyncIterator[bytes]],
+        credentials: Credentials | None,
+    ) -> None:
+        """Upload a blob of exactly `descriptor.size` bytes. source: returns the stream from an offset on; called again
+        for each attempt. The caller measures progress by what the stream has yielded. Raises PortError, including
+        FORBIDDEN and UNAUTHORIZED."""
+        ...
+
+    async def push_manifest(
+        self, reference: Reference, descriptor: Descriptor, body: bytes, credentials: Credentials | None
+    ) -> None:
+        """Push a manifest under the reference's tag, or under its digest if there is no tag. Its blobs must have been
+        pushed."""
+        ...
+
+    async def search(
+        self, domain: str, term: str, limit: int, credentials: Credentials | None
+    ) -> tuple[SearchResult, ...]:
+        """Return the repositories that match a term, in the registry's order. Raises PortError, INVALID if the registry
+        cannot be reached."""
+        ...
+
+    def download(
+        self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
+    ) -> AbstractAsyncContextManager[WebContent]:
+        """What is at a URL, which need be no registry's; read within the block. Raises PortError, before it or while it
+        is read. With the header `Accept-Encoding: gzip`, content that the server has compressed is decompressed."""
+        ...
+
+    async def login(self, server: str, credentials: Credentials) -> str:
+        """Check credentials. Returns an identity token or "". Raises PortError UNAUTHORIZED."""
+        ...

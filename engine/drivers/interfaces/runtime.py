@@ -1,0 +1,314 @@
+"""Port: processes in containers, and the supervisor that keeps them running while the engine is stopped.
+
+A container is identified by its id; the driver derives the names of cgroup, bundle and socket from it. The supervisor
+keeps exits in a journal until `forget`, so an engine that was stopped finds all of them with `list`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import Any, Protocol
+
+import msgspec
+
+from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.logging.subject import LogSubject
+
+ConfirmPid = Callable[[ContainerID, int], Awaitable[None]]
+"""Raises PortError with ESRCH unless the pid still belongs to the container."""
+
+
+class RootFilesystem(msgspec.Struct, frozen=True, kw_only=True):
+    """An overlay to mount as the container's root, in the container's own mount namespace. Without lowers, `upper` is
+    the whole tree and is bind-mounted.
+
+    lowers: directories, topmost first. upper, work: the read-write layer. volatile: the layer need not survive a power
+    failure (used only for layers that are removed with their container).
+    """
+
+    lowers: tuple[str, ...]
+    upper: str
+    work: str
+    volatile: bool = False
+
+    @property
+    def image(self) -> tuple[str, ...]:
+        """Return the directories of the image's files, without the container's changes."""
+        return self.lowers or (self.upper,)
+
+
+class LogSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the output is written. path: the current file of a driver that writes one. cache_path: a local copy for
+    drivers that send the output elsewhere, or "". subject: the container, and the driver's options."""
+
+    driver: str
+    path: str = ""
+    cache_path: str = ""
+    pipe: str = ""
+    """The named pipe that the driver reads, if it is a plugin."""
+    subject: LogSubject = LogSubject(config={}, container_id="", name="")
+
+
+class Stdio(msgspec.Struct, frozen=True, kw_only=True):
+    """tty: use a pseudo-terminal of `height` x `width`. open_stdin: keep stdin open without a client. stdin_once: close
+    stdin when the first attached client disconnects."""
+
+    tty: bool = False
+    open_stdin: bool = False
+    stdin_once: bool = False
+    height: int = 0
+    width: int = 0
+
+
+class Launch(msgspec.Struct, frozen=True, kw_only=True):
+    """One start of a container.
+
+    run: the number of the start, from 1; (id, run) identifies it for idempotence. spec: an OCI runtime spec (the native
+    runtime ignores root.path and mounts `rootfs` itself). runtime: `native`, or the path of an OCI runtime binary.
+    netns_fd: an open network namespace, or -1 if `spec` uses the host's or names a path.
+    """
+
+    container_id: str
+    run: int
+    spec: Mapping[str, Any]
+    rootfs: RootFilesystem
+    stdio: Stdio
+    log: LogSpec
+    runtime: str = "native"
+    netns_fd: int = -1
+    sources_fd: int = -1
+    """A detached mount, or -1. Bind mounts of `spec` with `from_sources` take their `subpath` from it instead of from a
+    path of the host. Only the native runtime supports it, and a mount serves one start."""
+    checkpoint: str = ""
+    """The folder from which an OCI runtime restores the processes, or ""."""
+    namespace_owners: Mapping[int, str] = {}
+    """The ids of the containers that `spec` names by `/proc/PID`, by that pid. The start fails if one of them has
+    ended, because its pid may belong to another process by now."""
+
+
+class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
+    """One exec. process: the `process` object of an OCI spec (args, env, cwd, user, capabilities, ...)."""
+
+    exec_id: str
+    container_id: str
+    process: Mapping[str, Any]
+    stdio: Stdio
+    container_pid: int = 0
+    """The pid through which the user of `process` was looked up; 0 if none. The exec fails if that run has ended."""
+
+
+class Exit(msgspec.Struct, frozen=True, kw_only=True):
+    """A process has ended. exec_id: "" for the container's first process. exit_code: 0-255, 128 + n for signal n.
+    oom_killed: the container's cgroup counted an OOM kill during this run. lost: the exit was not observed (exit_code
+    is 255), and other processes of the container may run until it is forgotten. ran_for_ns: measured with a monotonic
+    clock; None if it was not measured. signal: the one that ended the process, 0 for none (a program can itself exit
+    with 137); None if only the code is known."""
+
+    container_id: str
+    run: int
+    exec_id: str = ""
+    exit_code: int
+    oom_killed: bool = False
+    lost: bool = False
+    finished_at_ns: int
+    ran_for_ns: int | None = None
+    signal: int | None = None
+
+
+class OutOfMemory(msgspec.Struct, frozen=True, kw_only=True):
+    """The kernel killed a process of a container at its memory limit. count: the number of OOM kills in this run so
+    far."""
+
+    container_id: str
+    run: int
+    count: int
+
+
+class Running(msgspec.Struct, frozen=True, kw_only=True):
+    """A running process of the supervisor. pid: on the host."""
+
+    container_id: str
+    run: int
+    exec_id: str = ""
+    pid: int
+    paused: bool = False
+
+
+class Inventory(msgspec.Struct, frozen=True, kw_only=True):
+    """All that the supervisor knows: running processes, exits that are not forgotten, and cgroups with the driver's
+    names that belong to no container."""
+
+    running: tuple[Running, ...] = ()
+    exits: tuple[Exit, ...] = ()
+    orphans: tuple[str, ...] = ()
+
+
+Prerequisite = Callable[[], Awaitable[None]]
+"""Work that must have succeeded before a container's program runs."""
+
+
+class Runtime(Protocol):
+    """Starts and ends processes."""
+
+    async def is_responsive(self, timeout_s: float) -> bool:
+        """Return whether the supervisor answers in time. True if none runs because none is needed."""
+        ...
+
+    def dropped_output(self, within_s: float) -> list[ContainerID]:
+        """Return the containers whose log driver has dropped output in the last seconds."""
+        ...
+
+    async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
+        """Start the container's first process and return its pid, once exec has succeeded. Raises PortError with
+        exit_code 126, 127 or 128 if it has not; everything is undone then.
+
+        prerequisite: is called at most once, and has ended when this returns or raises. Meanwhile the driver may begin
+        the process, but mounts nothing and runs no program. If it raises, so does this. Then, as after a cancellation
+        or the engine's death during it, there has been no run: there is no exit, attached clients still wait, and the
+        same launch can be started again."""
+        ...
+
+    async def execute(self, launch: ExecLaunch) -> int:
+        """Start an additional process in a running container and return its pid. Errors as `start`."""
+        ...
+
+    def prepare_exec(self, launch: ExecLaunch) -> None:
+        """Prepare for an exec that a client will probably start and attach to soon. The driver may do work ahead that
+        runs no program of the user and changes nothing. Never fails; undone if the exec is not started within a
+        second, or with other arguments."""
+        ...
+
+    async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
+        """Send a signal to the first process, or to the exec's. No error if it has ended."""
+        ...
+
+    async def freeze(self, container_id: str) -> None: ...
+
+    async def thaw(self, container_id: str) -> None: ...
+
+    async def update(self, container_id: str, resources: Mapping[str, Any]) -> None:
+        """Apply `linux.resources` of an OCI spec to the running container's cgroup."""
+        ...
+
+    async def list(self) -> Inventory: ...
+
+    async def forget(self, container_id: str, run: int, *, exec_id: str = "") -> None:
+        """The exit is in the log: remove it from the journal, and the cgroup with it. Also used for an exec that will
+        not run: clients that attached before its start are disconnected as aborted. Idempotent."""
+        ...
+
+    def exits(self) -> AsyncIterator[Exit]:
+        """Yield exits as they happen, starting with those that are not forgotten. At-least-once."""
+        ...
+
+    def ooms(self) -> AsyncIterator[OutOfMemory]:
+        """Yield OOM kills as they happen, with the newest count of each run. At-least-once. For an ended run, the exit
+        has this information."""
+        ...
+
+
+class Checkpoints(Protocol):
+    """Saves the processes of containers that an OCI runtime runs. All methods have a deadline, and raise PortError."""
+
+    async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool: ...
+
+    async def save(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
+        """The folder appears complete and on disk, or not at all. The work continues without the engine; a repeated
+        call waits for it, or finds the folder. After an error the container runs on, or the error says where its
+        processes are saved."""
+        ...
+
+    async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
+        """Idempotent."""
+        ...
+
+
+class StreamEnd(msgspec.Struct, frozen=True, kw_only=True):
+    """Why an attached client was disconnected: `eof` (output and process have ended), `aborted` (the process failed to
+    start), `gone` (the client disconnected), `detached` (by the detach keys). run: the container's run that it was
+    attached to, 0 if unknown."""
+
+    reason: str
+    run: int = 0
+
+
+class Streams(Protocol):
+    """The stdio of processes. The copier, another process, connects it to clients."""
+
+    async def attach(
+        self,
+        container_id: str,
+        client_fd: int,
+        *,
+        exec_id: str = "",
+        stdin: bool,
+        stdout: bool,
+        stderr: bool,
+        multiplexed: bool,
+        detach_keys: bytes = b"",
+        early_input: bytes = b"",
+        run: int = 0,
+        registered: Callable[[], object] = lambda: None,
+    ) -> StreamEnd:
+        """Pass the client's socket to the copier and wait until it is done. May be called before `start`.
+
+        The fd is duplicated; the caller closes its own. multiplexed: 8-byte frames (no tty), else raw bytes. Earlier
+        output is not repeated. A slow client slows the process down once 1 MiB waits for it, as in moby.
+        run: the run that the client saw alive; if it has ended since then, so does the attachment. 0: wait for the next
+        process.
+        registered: called when the request cannot be overtaken any more: a client sees all output of a process that is
+        started after this call.
+        """
+        ...
+
+    async def resize(self, container_id: str, height: int, width: int, *, exec_id: str = "") -> None: ...
+
+    async def drained(self, container_id: str, run: int) -> None:
+        """Wait until all output of an ended process is written to its log and to its clients."""
+        ...
+
+
+class Sample(msgspec.Struct, frozen=True, kw_only=True):
+    """One reading of a container's cgroup. cpu in ns, memory in bytes; blkio as (major, minor, op, value). blkio_ios:
+    None if the kernel does not count operations (v2). pids_limit: no limit is 0 on v1 and 2^64 - 1 on v2, as Docker
+    reports it."""
+
+    read_at_ns: int
+    cpu_total_ns: int
+    cpu_user_ns: int
+    cpu_system_ns: int
+    cpu_percpu_ns: tuple[int, ...] = ()
+    throttling: Mapping[str, int] = {}
+    memory_usage: int
+    memory_max_usage: int = 0
+    memory_limit: int
+    memory_failcnt: int = 0
+    memory_stats: Mapping[str, int] = {}
+    pids_current: int = 0
+    pids_limit: int = 0
+    blkio_bytes: tuple[tuple[int, int, str, int], ...] = ()
+    blkio_ios: tuple[tuple[int, int, str, int], ...] | None = None
+    networks: Mapping[str, Mapping[str, int]] = {}
+
+
+class Meter(Protocol):
+    """Measures containers without changing them."""
+
+    def memory_peak(self, container_id: str) -> int:
+        """Return the most bytes that a container has used, until its exit is forgotten; 0 if unknown."""
+        ...
+
+    async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
+        """Return the usage of each container. pids: the first processes by container id, 0 for a container without a
+        network of its own. Containers that do not run are omitted. again: the caller will soon ask for the same
+        containers; the driver may keep files open for them, and closes those of others."""
+        ...
+
+    async def processes(self, container_id: str) -> tuple[int, ...]:
+        """Return the host pids in the container's cgroup, sorted."""
+        ...
+
+    async def survivors(self, container_id: str) -> str:
+        """Describe the processes that are left after SIGKILL, and what they wait for; "" if there are none."""
+        ...

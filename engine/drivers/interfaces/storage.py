@@ -1,0 +1,332 @@
+"""Port: layers, root filesystems and the files in them. Content-addressed, so every method is idempotent.
+
+The store has blobs (`sha256:...`, as received, verified) and unpacked layers by ChainID. Image events decide what is
+kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol
+
+import msgspec
+
+from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
+from engine.aggregates.values.image.descriptor import GZIP, Codec
+from engine.aggregates.values.image.descriptor import Descriptor as Descriptor
+from engine.aggregates.values.image.platform import Platform
+from engine.drivers.interfaces.runtime import RootFilesystem
+
+Progress = Callable[[int, int], None]
+"""Called with (bytes done, total bytes or 0)."""
+
+Claim = Callable[[Sequence[Digest]], Awaitable[None]]
+"""Awaited with the digests of received content, before the store looks for it or adds it. The caller leases them, so
+that they are not discarded meanwhile."""
+
+
+class Layer(msgspec.Struct, frozen=True, kw_only=True):
+    """An unpacked layer. size: bytes of its files."""
+
+    chain_id: ChainID
+    diff_id: DiffID
+    size: int
+
+
+class PathStat(msgspec.Struct, frozen=True, kw_only=True):
+    """Docker's container path stat: mode is Go's os.FileMode, mtime RFC 3339."""
+
+    name: str
+    size: int
+    mode: int
+    mtime: str
+    link_target: str
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """kind: 0 modified, 1 added, 2 deleted."""
+
+    path: str
+    kind: int
+
+
+class StorageInventory(msgspec.Struct, frozen=True, kw_only=True):
+    """partial: incomplete blobs (`BlobStore.ingest` with resume)."""
+
+    blobs: tuple[Digest, ...] = ()
+    partial: tuple[Digest, ...] = ()
+    layers: tuple[ChainID, ...] = ()
+    containers: tuple[ContainerID, ...] = ()
+
+
+class BlobStore(Protocol):
+    """Verified content by digest."""
+
+    async def ingest(
+        self,
+        source: AsyncIterator[bytes],
+        expected: Digest | None = None,
+        *,
+        size: int | None = None,
+        progress: Progress | None = None,
+        resume: bool = False,
+    ) -> Descriptor:
+        """Store a stream; it becomes visible after verification. size: from the descriptor; a longer stream is refused.
+        Raises PortError(INVALID) on a mismatch and PortError(DISK_FULL); nothing is stored then.
+
+        resume: the stream starts after the first `partial(expected)` bytes. If it breaks off, the received bytes are
+        kept until `discard` or a mismatch, also after a crash. One call at a time per digest.
+        """
+        ...
+
+    async def partial(self, digest: Digest) -> int:
+        """Return how many bytes of an incomplete blob exist (`ingest` with `resume`). They are not verified."""
+        ...
+
+    def path(self, digest: Digest) -> str: ...
+
+    async def has(self, digest: Digest) -> bool: ...
+
+    async def read(self, digest: Digest) -> bytes:
+        """Return a small blob (manifest, config), at most 8 MiB."""
+        ...
+
+    def stream(self, digest: Digest, offset: int = 0) -> AsyncIterator[bytes]:
+        """Yield a blob in chunks, from `offset` on. Raises PortError(NOT_FOUND) before the first chunk."""
+        ...
+
+    async def discard(self, digest: Digest) -> None:
+        """Also removes an incomplete blob."""
+        ...
+
+    async def discard_partial(self, digest: Digest) -> None:
+        """Remove only an incomplete blob."""
+        ...
+
+
+class LayerStore(Protocol):
+    """Unpacked layers by ChainID."""
+
+    async def unpack(
+        self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
+    ) -> Layer:
+        """Decompress a blob, verify its DiffID and unpack it on top of `parent`. Raises PortError(INVALID) for a
+        corrupt or malicious archive; nothing is stored then."""
+        ...
+
+    def unpacking_ahead(self, blob: Descriptor, diff_id: DiffID) -> AbstractAsyncContextManager[None]:
+        """Unpack a blob while it arrives (`BlobStore.ingest` with `resume`), so that `unpack` in the block ends sooner.
+
+        The files are used only after the blob is verified. If `unpack` has not used them, they are deleted after the
+        block. Errors are left to `unpack`.
+        """
+        ...
+
+    async def lookup(self, chain_id: ChainID) -> Layer | None: ...
+
+    async def discard_layer(self, chain_id: ChainID) -> None: ...
+
+    async def inventory(self) -> StorageInventory: ...
+
+
+class RootFilesystems(Protocol):
+    """The read-write layer of each container."""
+
+    async def prepare(
+        self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
+    ) -> RootFilesystem:
+        """Create the container's read-write layer on top of the layers, lowest first, or return the existing one.
+        limit_bytes: its size limit, 0 for none; an existing layer keeps its own."""
+        ...
+
+    async def discard_rootfs(self, container_id: ContainerID) -> None:
+        """Renamed at once, deleted in the background."""
+        ...
+
+    def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
+        """Return the directories of layers, topmost first. The layers are given lowest first. Reads nothing from
+        disk."""
+        ...
+
+    def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
+        """Return the directories of the layers as `GraphDriver.Data`. Reads nothing from disk."""
+        ...
+
+    async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
+        """Return the bytes in read-write layers: 0 for a missing one; those that cannot be measured are omitted. Takes
+        as long as reading all their directories."""
+        ...
+
+    async def changes(self, container_id: ContainerID) -> tuple[Change, ...]: ...
+
+    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> ImportedLayer:
+        """Store the read-write layer as a layer's blob (whiteouts as .wh. files), after `claim`."""
+        ...
+
+
+class Files(Protocol):
+    """Files inside a container, running (pid > 0: through /proc/<pid>/root) or not. Symlinks are resolved inside its
+    root."""
+
+    async def stat(self, root: FilesRoot, path: str) -> PathStat: ...
+
+    def archive(self, root: FilesRoot, path: str) -> AsyncIterator[bytes]:
+        """Yield a tar of the path. Raises PortError(NOT_FOUND) before the first chunk."""
+        ...
+
+    async def extract(
+        self,
+        root: FilesRoot,
+        path: str,
+        archive: AsyncIterator[bytes],
+        *,
+        no_overwrite_dir_non_dir: bool,
+        copy_uid_gid: bool,
+    ) -> None:
+        """Unpack a tar (compressed or not) into a directory. Raises PortError: NOT_FOUND, INVALID if the path is not a
+        directory or is read-only, or if the data is not an archive."""
+        ...
+
+    def export(self, root: FilesRoot) -> AsyncIterator[bytes]:
+        """Yield a tar of the whole tree. A root without pid and mounts excludes volumes; this also works for a running
+        container's read-write layer."""
+        ...
+
+
+class FilesMount(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume, bind or image that is mounted in a stopped container's root. subpath: the part of it to mount; links
+    cannot leave it. lowers: the directories of an image, topmost first."""
+
+    source: str
+    destination: str
+    rw: bool
+    subpath: str = ""
+    lowers: tuple[str, ...] = ()
+    optional: bool = False
+    """Left out if the source does not exist."""
+
+
+class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):
+    """A container's file tree. pid: its first process, or 0; then `rootfs` and `mounts` are mounted. remapped: whether
+    the container has a user namespace, if the engine uses them; volumes then have the owners that the container sees.
+    user: the container's `User`, who owns extracted files with `copy_uid_gid`. called: the name that the client used,
+    for error messages. working_directory: created if missing, or "". running: the pid of the container whose root is
+    `rootfs`, or 0. Its mount is used then, because the layers must not be mounted twice."""
+
+    container_id: ContainerID
+    called: str = ""
+    pid: int
+    rootfs: RootFilesystem
+    mounts: tuple[FilesMount, ...] = ()
+    readonly: bool = False
+    user: str = ""
+    working_directory: str = ""
+    running: int = 0
+    remapped: bool = True
+    withheld: tuple[str, ...] = ()
+    """Files in the container that are empty in archives, by whichever path they are reached."""
+
+
+class LoadedLayer(msgspec.Struct, frozen=True, kw_only=True):
+    """A layer of an archive: its blob as found there, and the expected DiffID."""
+
+    diff_id: DiffID
+    blob: Descriptor
+
+
+class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
+    """An image of an archive, with all its blobs in the store. references: canonical, with tags. layers: lowest first.
+    index: the index that the references stand for, if the image came with one. attestations: their manifest in that
+    index, then its blobs."""
+
+    config: Descriptor
+    manifest: Descriptor
+    layers: tuple[LoadedLayer, ...]
+    references: tuple[str, ...] = ()
+    index: Descriptor | None = None
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class ImportedLayer(msgspec.Struct, frozen=True, kw_only=True):
+    """A root file system, or a container's changes, as a layer. It is stored uncompressed, so the blob's digest is the
+    DiffID."""
+
+    diff_id: DiffID
+    blob: Descriptor
+
+
+class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
+    """An image to write to an archive. manifest: None if there is none yet. references: its names in the archive. part:
+    it is included only as part of an index. annotations: of its entries in `index.json`."""
+
+    config: Descriptor
+    manifest: Descriptor | None
+    layers: tuple[LoadedLayer, ...]
+    references: tuple[str, ...] = ()
+    part: bool = False
+    annotations: Mapping[str, str] = {}
+
+
+class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
+    """An index of some of the images in an archive. references: the names that stand for it. blobs: of its
+    attestations. annotations: of its entries in `index.json`."""
+
+    index: Descriptor
+    references: tuple[str, ...]
+    blobs: tuple[Descriptor, ...] = ()
+    annotations: Mapping[str, str] = {}
+
+
+class ImageArchives(Protocol):
+    """Images as tar archives. The caller unpacks loaded layers (`LayerStore.unpack`). Blobs are claimed before they are
+    stored."""
+
+    def load(
+        self,
+        source: AsyncIterator[bytes],
+        claim: Claim,
+        platforms: Sequence[Platform] = (),
+        progress: Progress | None = None,
+    ) -> AbstractAsyncContextManager[tuple[LoadedImage, ...]]:
+        """Load a docker-archive or OCI layout, compressed or not. platforms: the images of an index to load, else all
+        that exist. Layers are already unpacked while the archive is being received; `unpack` within the block finds
+        them. Raises PortError(INVALID); nothing is stored then."""
+        ...
+
+    async def import_layer(
+        self, source: AsyncIterator[bytes], claim: Claim, progress: Progress | None = None
+    ) -> ImportedLayer:
+        """Load a tar of a root file system, compressed or not."""
+        ...
+
+    async def compress_layer(
+        self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
+    ) -> Descriptor:
+        """Store a layer with another codec as a separate blob. The same layer always gives the same bytes."""
+        ...
+
+    def save(self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()) -> AsyncIterator[bytes]:
+        """Yield an OCI layout with Docker's manifest.json and repositories. The same images always give the same
+        bytes."""
+        ...
+
+
+class ContainerFolders(Protocol):
+    """`<data-root>/containers/<id>/`: the generated files and the logs of a container."""
+
+    async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
+        """Write small files (hosts, hostname, resolv.conf) and return the folder's path. Existing files are overwritten
+        in place, so that a running container sees the change through its bind mounts."""
+        ...
+
+    async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
+        """Change one of these files in place; the container may have changed it before. Does nothing if it does not
+        exist. Raises PortError if it is too large."""
+        ...
+
+    def path(self, container_id: ContainerID) -> str: ...
+
+    async def discard(self, container_id: ContainerID) -> None: ...
+
+    async def list_folders(self) -> tuple[ContainerID, ...]: ...

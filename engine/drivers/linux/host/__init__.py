@@ -1,0 +1,1 @@
+"""The host itself: its facts, devices, security modules and user namespaces."""

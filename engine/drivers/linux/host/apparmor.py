@@ -1,0 +1,145 @@
+"""AppArmor: detects it, and writes and loads the profile `docker-default` (SEC-04).
+
+The runtime applies profiles by name, this one or a user's. The rules have the same effect as moby's template (moby
+profiles/apparmor/template.go): they forbid what root in a container must not do, even if another protection has a gap.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import trio
+
+from engine.aggregates.values.container.security import APPARMOR_DEFAULT
+from engine.errors import PortError
+
+PARSERS = ("sbin/apparmor_parser", "usr/sbin/apparmor_parser")
+ABI = "/etc/apparmor.d/abi/3.0"
+POLICY = "/sys/kernel/security/apparmor/policy/profiles"
+
+
+def parser_of(root: Path = Path("/")) -> str:
+    """Return the program that loads profiles. Returns "" if the kernel has no AppArmor or the program is missing; the
+    engine then works without it, as dockerd does."""
+    if not is_enabled(root):
+        return ""
+    return next((str(root / path) for path in PARSERS if os.access(root / path, os.X_OK)), "")
+
+
+def is_enabled(root: Path = Path("/")) -> bool:
+    """Whether the kernel has AppArmor and it is enabled."""
+    try:
+        on = (root / "sys/module/apparmor/parameters/enabled").read_text().strip() == "Y"
+    except OSError:
+        return False
+    return on and (root / "sys/kernel/security/apparmor").is_dir()
+
+
+class AppArmor:
+    """parser: from `parser_of`."""
+
+    def __init__(self, parser: str) -> None:
+        self._parser = parser
+        self._loading = trio.Lock()
+        self._is_ours = False
+
+    async def ensure_default(self) -> None:
+        """Load the profile at the first use, because the kernel may have that of an older engine or of dockerd. Later,
+        load it only if it is missing: an update of the host's policy can remove it at any time."""
+        async with self._loading:
+            if not self._is_ours or not is_loaded(APPARMOR_DEFAULT):
+                await self.load_default()
+                self._is_ours = True
+
+    async def load_default(self) -> None:
+        """Load the profile, replacing an older one with this name. Raises PortError."""
+        try:
+            done = await trio.run_process(
+                [self._parser, "--replace", "--skip-cache"],
+                stdin=profile(own_label()).encode(),
+                capture_stdout=True,
+                stderr=subprocess.STDOUT,
+                check=False,
+            )
+            words = done.stdout.decode(errors="replace").strip() if done.returncode else ""
+        except OSError as error:
+            words = str(error)
+        if words:
+            raise PortError(
+                "apparmor",
+                f"AppArmor enabled on system but the {APPARMOR_DEFAULT} profile could not be loaded: {words}",
+            )
+
+
+def is_loaded(name: str, policy: str = POLICY) -> bool:
+    """Whether the kernel has a profile. Its folders are named by the profile and a number."""
+    try:
+        return any(entry.rpartition(".")[0] == name for entry in os.listdir(policy))
+    except OSError:
+        return False
+
+
+def own_label() -> str:
+    """Return the profile that confines the engine itself, usually `unconfined`."""
+    try:
+        with open("/proc/self/attr/current") as file:
+            return file.read().strip("\n\0").rpartition(" (")[0] or "unconfined"
+    except OSError:
+        return "unconfined"
+
+
+def profile(engine_label: str, *, abi: bool | None = None) -> str:
+    """Return the text of the profile. engine_label: containers accept signals from this profile. abi: whether the host
+    has AppArmor's ABI 3.0, which is then requested, because in later versions `network` does not include unix
+    sockets."""
+    if abi is None:
+        abi = os.path.exists(ABI)
+    return (
+        ("abi <abi/3.0>,\n" if abi else "")
+        + f"""#include <tunables/global>
+
+profile {APPARMOR_DEFAULT} flags=(attach_disconnected,mediate_deleted) {{
+  #include <abstractions/base>
+
+  # Everything that the other layers (capabilities, namespaces, seccomp) let through is let through here ...
+  capability,
+  file,
+  network,
+  umount,
+
+  # ... but the kernel's crypto sockets, whose faults have made users root,
+  deny network alg,
+
+  # ... signals from outside and within, and tracing within,
+  signal (receive) peer=unconfined,
+  signal (receive) peer=runc,
+  signal (receive) peer=crun,
+  signal (receive) peer="{engine_label}",
+  signal (send,receive) peer={APPARMOR_DEFAULT},
+  ptrace (trace,read,tracedby,readby) peer={APPARMOR_DEFAULT},
+
+  # ... but no mounts,
+  deny mount,
+
+  # no writing below /proc outside of the processes' own folders and the few sysctls that are namespaced,
+  deny @{{PROC}}/* w,
+  deny @{{PROC}}/{{[^1-9/],[^1-9/][^0-9/],[^1-9s/][^0-9y/][^0-9s/],[^1-9/][^0-9/][^0-9/][^0-9/]*}}/** w,
+  deny @{{PROC}}/sys/[^k]** w,
+  deny @{{PROC}}/sys/kernel/{{?,??,[^s][^h][^m]**}} w,
+  deny @{{PROC}}/sysrq-trigger rwklx,
+  deny @{{PROC}}/kcore rwklx,
+
+  # no writing below /sys outside of /sys/fs/cgroup, and no reading of firmware, power and policy.
+  deny /sys/[^f]*/** wklx,
+  deny /sys/f[^s]*/** wklx,
+  deny /sys/fs/[^c]*/** wklx,
+  deny /sys/fs/c[^g]*/** wklx,
+  deny /sys/fs/cg[^r]*/** wklx,
+  deny /sys/firmware/** rwklx,
+  deny /sys/devices/virtual/powercap/** rwklx,
+  deny /sys/kernel/security/** rwklx,
+}}
+"""
+    )

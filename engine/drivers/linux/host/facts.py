@@ -1,0 +1,237 @@
+"""Facts about the host for `/info` and `/version`. Values that cannot change until the next boot are cached; others are
+read at each call."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import platform
+import resource
+import subprocess
+from pathlib import Path
+
+import msgspec
+import trio
+
+from engine.aggregates.values.container.cpusets import numbers
+from engine.config import rootless
+from engine.drivers.interfaces.host import HostFacts
+from engine.drivers.linux.host import apparmor
+from engine.drivers.linux.runtime.features import native_features
+from engine.drivers.linux.runtime.host import delegated_cgroup
+from engine.gocompat import regexp
+
+FEATURES_S = 10.0
+ROOM_BYTES, ROOM_INODES = 1 << 20, 32
+ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "ppc64le": "ppc64le", "s390x": "s390x"}
+"""The kernel's names of architectures -> Go's."""
+
+_ELF_MACHINES = {
+    "02 3e00": "amd64", "01 0300": "386", "02 b700": "arm64", "01 2800": "arm", "02 f300": "riscv64",
+    "02 1500": "ppc64le", "02 0016": "s390x", "02 0800": "mips64le", "02 0008": "mips64", "02 0201": "loong64",
+}  # fmt: skip
+"""By the bytes of EI_CLASS and e_machine in an ELF header."""
+
+_V1_LIMITS = {
+    "memory": "memory/memory.limit_in_bytes",
+    "swap": "memory/memory.memsw.limit_in_bytes",
+    "reservation": "memory/memory.soft_limit_in_bytes",
+    "swappiness": "memory/memory.swappiness",
+    "oom-kill-disable": "memory/memory.oom_control",
+    "cfs": "cpu/cpu.cfs_quota_us",
+    "shares": "cpu/cpu.shares",
+    "realtime": "cpu/cpu.rt_period_us",
+    "cpuset": "cpuset/cpuset.cpus",
+    "pids": "pids",
+    "blkio-weight": "blkio/blkio.weight",
+    "blkio-weight-device": "blkio/blkio.weight_device",
+    "blkio-read-bps": "blkio/blkio.throttle.read_bps_device",
+    "blkio-write-bps": "blkio/blkio.throttle.write_bps_device",
+    "blkio-read-iops": "blkio/blkio.throttle.read_iops_device",
+    "blkio-write-iops": "blkio/blkio.throttle.write_iops_device",
+}
+_V2_LIMITS = {
+    "memory": ("memory", ""),
+    "swap": ("memory", "memory.swap.max"),
+    "reservation": ("memory", ""),
+    "cfs": ("cpu", ""),
+    "shares": ("cpu", ""),
+    "cpuset": ("cpuset", ""),
+    "pids": ("pids", ""),
+    "blkio-weight": ("io", "io.weight"),
+    "blkio-weight-device": ("io", "io.weight"),
+    "blkio-read-bps": ("io", "io.max"),
+    "blkio-write-bps": ("io", "io.max"),
+    "blkio-read-iops": ("io", "io.max"),
+    "blkio-write-iops": ("io", "io.max"),
+}
+"""Docker's names of limits, and the files that exist if the kernel supports them. Source: moby pkg/sysinfo."""
+FILE_SYSTEMS = {"ext2": "extfs", "ext3": "extfs", "ext4": "extfs", "overlay": "overlayfs"}
+"""Docker's names of file systems that differ from the kernel's. Source: moby daemon/graphdriver (FsNames)."""
+
+
+class LinuxHost:
+    """Reads facts from /proc and /sys. These are few small files, so every `/info` can read them."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root = root
+        self._features: dict[tuple[str, ...], str] = {}
+        self._rootless = rootless.owner() is not None
+
+    def facts(self) -> HostFacts:
+        name = os.uname()
+        system, version = self._os_release()
+        return HostFacts(
+            name=name.nodename,
+            kernel_version=name.release,
+            operating_system=system,
+            os_version=version,
+            architecture=ARCHITECTURES.get(name.machine, name.machine),
+            machine=platform.machine(),
+            cpus=len(os.sched_getaffinity(0)),
+            memory_bytes=self._memory_bytes(),
+            cgroup_version="2" if self._unified else "1",
+            controllers=self._controllers,
+            limits=self._limits,
+            mems=self._mems(),
+            systemd=self._groups is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
+            security=self.security,
+            ip_forwarding=self.is_forwarding(),
+            open_files=len(os.listdir("/proc/self/fd")),
+            boot_id=self._read("proc/sys/kernel/random/boot_id"),
+        )
+
+    def is_forwarding(self) -> bool:
+        return self._rootless or self._read("proc/sys/net/ipv4/ip_forward") == "1"
+
+    def free_descriptors(self) -> int:
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        try:
+            return max(0, limit - len(os.listdir("/proc/self/fd")))
+        except OSError:  # Listing needs a descriptor too.
+            return 0
+
+    def has_room(self, path: str) -> bool:
+        usage = os.statvfs(path)
+        has_space = usage.f_blocks == 0 or usage.f_bavail * usage.f_frsize >= ROOM_BYTES  # 0: it has no limit
+        return has_space and (usage.f_files == 0 or usage.f_favail >= ROOM_INODES)
+
+    def file_system(self, path: str) -> str:
+        real, found = os.path.realpath(path), ("", "<unknown>")
+        for line in self._read("proc/self/mountinfo").splitlines():
+            mount, _, source = line.partition(" - ")
+            point, kind = mount.split(" ")[4].encode().decode("unicode_escape"), source.split(" ")[0]
+            # A later mount on the same path hides the earlier one.
+            if len(point) >= len(found[0]) and (real == point or real.startswith(f"{point.rstrip('/')}/")):
+                found = point, kind
+        return FILE_SYSTEMS.get(found[1], found[1])
+
+    def emulated(self) -> tuple[str, ...]:
+        return emulated_in(Path("/proc/sys/fs/binfmt_misc"))
+
+    async def runtime_features(self, command: tuple[str, ...]) -> str:
+        if command == ("native",):
+            return native_features()
+        if command not in self._features:
+            found = b""
+            failures = (OSError, ValueError, subprocess.CalledProcessError, msgspec.DecodeError)
+            with contextlib.suppress(*failures), trio.move_on_after(FEATURES_S):
+                done = await trio.run_process([*command, "features"], capture_stdout=True, stderr=subprocess.DEVNULL)
+                found = msgspec.json.format(done.stdout, indent=-1)
+            self._features[command] = found.decode(errors="replace")
+        return self._features[command]
+
+    def cpu_usage(self) -> tuple[int, int]:
+        """Sum the first seven columns of /proc/stat, as moby's stats collector does."""
+        first, *lines = self._read("proc/stat").splitlines()
+        ticks = sum(int(column) for column in first.split()[1:8])
+        return ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK"), sum(line.startswith("cpu") for line in lines)
+
+    def _read(self, path: str) -> str:
+        try:
+            return (self._root / path).read_text().strip()
+        except OSError:
+            return ""
+
+    def _os_release(self) -> tuple[str, str]:
+        text = self._read("etc/os-release") or self._read("usr/lib/os-release")
+        values = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
+        return (
+            values.get("PRETTY_NAME", "Linux").strip("\"'"),
+            values.get("VERSION_ID", "").strip("\"'"),
+        )
+
+    def _memory_bytes(self) -> int:
+        for line in self._read("proc/meminfo").splitlines():
+            if line.startswith("MemTotal:"):
+                return int(line.split()[1]) * 1024
+        return 0
+
+    @functools.cached_property
+    def _unified(self) -> bool:
+        return (self._root / "sys/fs/cgroup/cgroup.controllers").exists()
+
+    @functools.cached_property
+    def _groups(self) -> Path | None:
+        """The top of the cgroups that the engine may use; None if it has none."""
+        if not self._rootless:
+            return self._root / "sys/fs/cgroup"
+        return Path(delegated) if (delegated := delegated_cgroup()) else None
+
+    @functools.cached_property
+    def _controllers(self) -> frozenset[str]:
+        if self._groups is None:
+            return frozenset()
+        if self._unified:
+            return frozenset((self._groups / "cgroup.controllers").read_text().split())
+        rows = [line.split() for line in self._read("proc/cgroups").splitlines() if not line.startswith("#")]
+        enabled = [row[0] for row in rows if row[3] == "1"]
+        return frozenset(name for name in enabled if (self._root / "sys/fs/cgroup" / name).is_dir())
+
+    @functools.cached_property
+    def _limits(self) -> frozenset[str]:
+        """Return the limits that work. Checks the files to which they would be written."""
+        groups = self._groups
+        if groups is None:
+            return frozenset()
+        if self._unified:
+            # The root cgroup does not have these files. Every other one has those that the kernel was built with.
+            children = [entry for entry in groups.iterdir() if entry.is_dir()]
+            return frozenset(
+                limit
+                for limit, (controller, file) in _V2_LIMITS.items()
+                if controller in self._controllers and (not file or any((child / file).exists() for child in children))
+            )
+        return frozenset(limit for limit, path in _V1_LIMITS.items() if (groups / path).exists())
+
+    def _mems(self) -> frozenset[int]:
+        path = "cpuset.mems.effective" if self._unified else "cpuset/cpuset.mems"
+        try:
+            return numbers(self._read(f"sys/fs/cgroup/{path}")) or frozenset({0})
+        except ValueError:
+            return frozenset({0})
+
+    @functools.cached_property
+    def security(self) -> frozenset[str]:
+        """See the port."""
+        offered = set()
+        if (self._root / "proc/sys/kernel/seccomp").is_dir():
+            offered.add("seccomp")
+        if not self._rootless and apparmor.parser_of(self._root):
+            offered.add("apparmor")
+        if (self._root / "proc/self/ns/cgroup").exists():
+            offered.add("cgroupns")
+        return frozenset(offered)
+
+
+def emulated_in(binfmt: Path) -> tuple[str, ...]:
+    """Return the architectures of the entries with the flag F. The kernel looks for other emulators inside the
+    container, where they do not exist."""
+    found = set()
+    for path in binfmt.glob("*"):
+        with contextlib.suppress(OSError):  # `register` cannot be read
+            pattern = r"enabled\n.*\nflags: \w*F\w*\noffset 0\nmagic 7f454c46(..).{26}(....)"
+            if entry := regexp.match(pattern, path.read_text(errors="replace")):
+                found.add(_ELF_MACHINES.get(" ".join(entry.groups())))
+    return tuple(sorted(filter(None, found)))

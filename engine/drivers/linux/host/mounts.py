@@ -1,0 +1,72 @@
+"""Compares mounts under the engine's roots with the log.
+
+In the engine's own mount namespace there are only volumes with a device, while a container uses them. Root file systems
+are mounted only in containers. The roots' own directories (`volumes`, `content`, ...) may be file systems that the
+administrator mounted, so only what is inside them is checked.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+
+import trio
+
+from engine.aggregates.values.drift import Deviation, Difference
+from engine.aggregates.values.ids import VolumeName
+from engine.drivers.interfaces.drift import Ledger
+from engine.drivers.interfaces.volume import Volumes
+from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host.user_paths import mount_points
+from engine.drivers.linux.storage import kernel
+from engine.drivers.linux.volume.options import is_mounted_at_use
+from engine.errors import PortError
+
+MOUNT = "mount"
+OURS = ("containers", "content", "grounds", "layers", "rootfs", "tmp", "trash", "volumes")
+
+
+class LinuxMountInspector:
+    """See engine/drivers/interfaces/drift.py, Inspector."""
+
+    def __init__(self, data_root: str, exec_root: str, volumes: Volumes) -> None:
+        self._data_root = data_root
+        self._exec_root = exec_root
+        self._driver = volumes
+
+    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+        return await trio.to_thread.run_sync(self._look, ledger)
+
+    def _look(self, ledger: Ledger) -> list[Difference]:
+        found = mount_points()
+        data_root = os.path.realpath(self._data_root)
+        inside = (*(f"{data_root}/{name}/" for name in OURS), f"{os.path.realpath(self._exec_root)}/")
+        with_device = [name for name, options in ledger.volumes.items() if is_mounted_at_use(options)]
+        places = {name: f"{data_root}/volumes/{name}/_data" for name in with_device}
+        wanted = {places[name]: name for name in ledger.mounted if name in places}
+        # The start itself unmounts what no container uses any more, without reporting it.
+        allowed = {place for name, place in places.items() if ledger.recovering or name in ledger.in_use}
+        allowed.add(f"{os.path.realpath(self._exec_root)}/network")  # see network/uplink.py
+        allowed.add(f"{os.path.realpath(self._exec_root)}/tasks")  # see memory_files.py
+        missing = [
+            Difference(kind=MOUNT, deviation=Deviation.MISSING, subject=place, owner=name)
+            for place, name in wanted.items()
+            if place not in found
+        ]
+        strays = [place for place in found if place.startswith(inside) and place not in allowed]
+        # The innermost mount comes first, because it must be unmounted first.
+        strays.sort(key=len, reverse=True)
+        return [*missing, *(Difference(kind=MOUNT, deviation=Deviation.STRAY, subject=place) for place in strays)]
+
+    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+        if difference.deviation is Deviation.MISSING:
+            name = VolumeName(difference.owner)
+            await self._driver.mount(name, ledger.volumes[name])
+            return
+        undo = partial(kernel.umount, difference.subject, kernel.MNT_DETACH)
+        try:
+            await user_paths.run_apart(difference.subject, undo, user_paths.TIMEOUT_S)
+        except OSError as error:
+            words = f"umount {difference.subject}: {(error.strerror or '').lower()}"
+            raise PortError("mend", words, errno=error.errno or 0) from error

@@ -1,0 +1,81 @@
+"""Checks what the engine needs on the host, before it changes anything. Each missing item is one sentence with its
+remedy.
+
+Drivers check the features of file systems themselves.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from engine.config.daemon import ConfigError
+from engine.drivers.linux.host import apparmor
+from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.errors import Fault, PortError
+from engine.gocompat import regexp
+
+KERNEL_MIN = (5, 15)
+CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21}
+_WITHOUT = "or start the engine with --iptables=false"
+
+
+def check(*, firewall: bool) -> None:
+    """firewall: whether rules will be written. Raises ConfigError for the first missing item."""
+    missing = (
+        missing_right(os.geteuid(), _effective_capabilities())
+        or missing_kernel(os.uname().release)
+        or (_missing_firewall() if firewall else "")
+    )
+    if missing:
+        raise ConfigError(missing)
+
+
+def advice(root: Path = Path("/")) -> list[str]:
+    """Return hints about optional features that a missing package would enable."""
+    found = []
+    if apparmor.is_enabled(root) and not apparmor.parser_of(root):
+        words = "AppArmor is on and apparmor_parser is missing, so containers run without its profile"
+        found.append(f"{words}: install the package apparmor")
+    return found
+
+
+def missing_right(uid: int, capabilities: int) -> str:
+    """Return a sentence, or "" if nothing is missing."""
+    if uid != 0:
+        return "the engine needs to be started with root privileges: use sudo or a service of the system, or --rootless"
+    lacking = [name for name, bit in CAPABILITIES.items() if not capabilities >> bit & 1]
+    if lacking:
+        return f"the engine lacks the capabilities {', '.join(lacking)}: in a container, run it with --privileged"
+    return ""
+
+
+def missing_kernel(release: str) -> str:
+    numbers = regexp.match(r"(\d+)\.(\d+)", release)
+    if numbers is not None and (int(numbers[1]), int(numbers[2])) < KERNEL_MIN:
+        needed = ".".join(map(str, KERNEL_MIN))
+        return f"the engine needs Linux {needed} or later, and this is {release}: update the kernel"
+    return ""
+
+
+def _missing_firewall() -> str:
+    try:
+        nft = Nftables()
+    except PortError as error:
+        if error.fault is not Fault.UNAVAILABLE:
+            raise
+        packages = "libnftables1 (Debian, Ubuntu), nftables-libs (Fedora, RHEL) or nftables (Alpine, Arch)"
+        return f"{error.message}: install the package {packages}, {_WITHOUT}"
+    try:
+        nft.listing("list tables")
+    except PortError as error:
+        said = error.message.splitlines()[0]
+        return f"this kernel has no nftables ({said}): load it with `modprobe nf_tables`, {_WITHOUT}"
+    finally:
+        nft.close()
+    return ""
+
+
+def _effective_capabilities() -> int:
+    with open("/proc/self/status") as status:
+        return next((int(line.split()[1], 16) for line in status if line.startswith("CapEff:")), 0)

@@ -1,0 +1,133 @@
+"""Moves the process of an ordinary user into the user and mount namespaces of a rootless engine (SEC-11).
+
+The supervisor outlives the engine, so its namespaces are joined if it runs. Otherwise new ones are created. The process
+keeps its pid, its descriptors and the host's network. See docs/design/rootless.md.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import select
+import shutil
+import socket
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+from engine.aggregates.values.container.id_map import joined, table
+from engine.config import rootless
+from engine.config.daemon import ConfigError
+from engine.drivers.linux.host.user_namespaces import SUBORDINATE_SIZE, subordinate
+from engine.drivers.linux.runtime import host
+from engine.drivers.linux.supervisor import kernel
+from engine.drivers.linux.supervisor.server import container_cgroups
+
+_NAMESPACES = kernel.CLONE_NEWUSER | kernel.CLONE_NEWNS
+_MAP_WHEN_TOLD = 'read -r pid && newuidmap "$pid" $0 && newgidmap "$pid" $1'
+_SCOPE_VARIABLE = "ISHMAEL_ROOTLESS_SCOPE"
+_CONNECT_S = 10.0
+
+
+def enter(exec_root: str) -> None:
+    """Run this command again inside the namespaces, or return if it is there. The process must have one thread.
+    Kills the containers of a supervisor that has died. Raises ConfigError."""
+    if rootless.owner() is not None:
+        return
+    uid, gid = os.geteuid(), os.getegid()
+    if uid == 0:
+        raise ConfigError("--rootless is for ordinary users: start the engine without sudo")
+    if not os.access(rootless.runtime_folder(), os.W_OK):
+        raise ConfigError(
+            f"{rootless.runtime_folder()} is not a writable folder: log in directly instead of with su or sudo, or set "
+            "XDG_RUNTIME_DIR"
+        )
+    command = [sys.executable, *sys.orig_argv[1:]]
+    os.environ["XDG_RUNTIME_DIR"] = rootless.runtime_folder()
+    _move_to_user_manager(command)
+    try:
+        if not _join_supervisor(exec_root):
+            _kill_orphans(exec_root)
+            _create(_mapping("uid", uid), _mapping("gid", gid))
+        kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot use a user namespace ({(error.strerror or str(error)).lower()}): check the sysctls "
+            "user.max_user_namespaces and kernel.apparmor_restrict_unprivileged_userns"
+        ) from error
+    own = {"HOME": os.environ.get("HOME") or _user(uid).pw_dir, rootless.OWNER_VARIABLE: f"{uid}:{gid}"}
+    os.execve(command[0], command, {**os.environ, **own})  # noqa: S606 - this program itself
+
+
+def _move_to_user_manager(command: list[str]) -> None:
+    """Run the command again in a scope. A process in the cgroup of a login session may not create children in the
+    cgroups that are delegated to its user."""
+    program = shutil.which("systemd-run")
+    if program and host.user_manager() and not host.delegated_cgroup() and _SCOPE_VARIABLE not in os.environ:
+        environment = {**os.environ, _SCOPE_VARIABLE: "1"}
+        os.execve(program, [program, "--user", "--scope", "--quiet", "--collect", *command], environment)  # noqa: S606
+
+
+def _is_closed_by_peer(sock: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(sock, select.POLLHUP)
+    return bool(poll.poll(0))
+
+
+def _join_supervisor(exec_root: str) -> bool:
+    """Return False if no supervisor runs."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
+        sock.settimeout(_CONNECT_S)
+        try:
+            sock.connect(f"{exec_root}/supervisor.sock")
+            pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            here = os.getcwd()
+            with open(kernel.pidfd_open(pid), "rb", buffering=0) as pidfd:
+                if _is_closed_by_peer(sock):  # then the pid may have been another process's
+                    return False
+                kernel.setns(pidfd.fileno(), _NAMESPACES)
+        except (FileNotFoundError, ConnectionRefusedError, ProcessLookupError):
+            return False
+        except OSError as error:
+            raise ConfigError(f"cannot join the supervisor in {exec_root}: {error}") from error
+    if os.access(here, os.X_OK):
+        os.chdir(here)
+    return True
+
+
+def _kill_orphans(exec_root: str) -> None:
+    """Recovery would kill them, but a new user namespace has no rights over the processes of an earlier one."""
+    for claim in Path(exec_root, "groups").glob("*"):
+        container_cgroups.kill_first_process(str(claim))
+
+
+def _user(uid: int) -> pwd.struct_passwd:
+    try:
+        return pwd.getpwuid(uid)
+    except KeyError as error:
+        raise ConfigError(f"the user {uid} has no name on this host") from error
+
+
+def _mapping(kind: str, own: int) -> str:
+    """Return a table in which the user is root, and the subordinate ids follow. kind: `uid` or `gid`."""
+    user = _user(os.geteuid())
+    ranges = subordinate(Path(f"/etc/sub{kind}"), user.pw_name, str(user.pw_uid))
+    if sum(size for _, size in ranges) < SUBORDINATE_SIZE:
+        raise ConfigError(
+            f"/etc/sub{kind} must give {user.pw_name} at least {SUBORDINATE_SIZE} ids: add an unused range with "
+            f"`usermod --add-sub{kind}s FIRST-LAST {user.pw_name}`"
+        )
+    if not shutil.which(f"new{kind}map"):
+        raise ConfigError(f"new{kind}map is missing: install the package uidmap or shadow-utils")
+    return table(joined([(own, 1), *ranges]))
+
+
+def _create(uids: str, gids: str) -> None:
+    """The two setuid programs work only outside the new namespace, so their shell is started first."""
+    command = ["/bin/sh", "-c", _MAP_WHEN_TOLD, uids, gids]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as mapper:
+        kernel.unshare(_NAMESPACES)
+        _, complaint = mapper.communicate(f"{os.getpid()}\n")
+    if mapper.returncode:
+        raise ConfigError(f"cannot map the subordinate ids: {complaint.strip()}")

@@ -1,0 +1,206 @@
+"""User namespaces: resolves `userns-remap`, and creates namespaces for containers (SEC-10).
+
+Owns: reading /etc/passwd, /etc/group, /etc/subuid and /etc/subgid as dockerd does; the user `dockremap`, which is
+created for `default`; a network namespace owned by a new user namespace; and the check whether the host supports
+id-mapped mounts.
+
+A process with threads cannot enter a user namespace. Therefore a copy of this process is created in it, which runs only
+the C library's sleep, and is killed after its namespaces were opened. If the engine dies meanwhile, the copy wakes up
+and exits.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import grp
+import os
+import pwd
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from engine.aggregates.values.container.id_map import IdMap, IdRange, joined, table
+from engine.config.daemon import ConfigError
+from engine.drivers.linux.supervisor import kernel
+
+DEFAULT_USER = "dockremap"
+SUBORDINATE_SIZE = 65536
+SLEEP_S = 5
+KERNEL_MIN = (5, 19)
+"""The first kernel whose overlays accept id-mapped layers."""
+_STACK_BYTES = 64 << 10
+
+
+def id_map_of(remap: str, etc: Path = Path("/etc")) -> IdMap:
+    """Resolve `--userns-remap`: `default`, or `user[:group]` by name or number. Raises ConfigError in dockerd's
+    words."""
+    if remap == "default":
+        _ensure_default_user(etc)
+        remap = f"{DEFAULT_USER}:{DEFAULT_USER}"
+    user, group = _named(remap)
+    uids = subordinate(etc / "subuid", user[0], str(user[1]))
+    gids = subordinate(etc / "subgid", group[0], str(group[1]))
+    if not uids:
+        raise ConfigError(f"Can't create ID mappings: no subuid ranges found for user {user[0]!r}".replace("'", '"'))
+    if not gids:
+        raise ConfigError(f"Can't create ID mappings: no subgid ranges found for group {group[0]!r}".replace("'", '"'))
+    return IdMap(uids=joined(uids), gids=joined(gids))
+
+
+def _named(remap: str) -> tuple[tuple[str, int], tuple[str, int]]:
+    """Return (name, id) of user and group. Without a group, the group with the user's name is used."""
+    user_part, separator, group_part = remap.partition(":")
+    if not user_part or (separator and not group_part) or ":" in group_part:
+        raise ConfigError(f'invalid user/group specification in --userns-remap: "{remap}"')
+    user = _user(user_part)
+    group = _group(group_part) if separator else _group(user[0])
+    if user[1] == 0 or user[0] == "root":
+        raise ConfigError("userns-remap: root cannot be mapped to a user of the host")
+    return user, group
+
+
+def _user(text: str) -> tuple[str, int]:
+    try:
+        found = pwd.getpwuid(int(text)) if text.isdecimal() else pwd.getpwnam(text)
+    except KeyError as error:
+        kind = "Uid" if text.isdecimal() else "Username"
+        raise ConfigError(f'{kind} "{text}" lookup failed: no such user') from error
+    return found.pw_name, found.pw_uid
+
+
+def _group(text: str) -> tuple[str, int]:
+    try:
+        found = grp.getgrgid(int(text)) if text.isdecimal() else grp.getgrnam(text)
+    except KeyError as error:
+        kind = "Gid" if text.isdecimal() else "Groupname"
+        raise ConfigError(f'{kind} "{text}" lookup failed: no such group') from error
+    return found.gr_name, found.gr_gid
+
+
+def subordinate(path: Path, name: str, number: str) -> list[tuple[int, int]]:
+    """Return (start, size) of each line of subuid(5) with this user, by name or number, lowest first."""
+    try:
+        lines = path.read_text().splitlines()
+    except FileNotFoundError:
+        return []
+    found = []
+    for line in lines:
+        fields = line.strip().split(":")
+        if len(fields) == 3 and fields[0] in (name, number) and fields[1].isdecimal() and fields[2].isdecimal():
+            found.append((int(fields[1]), int(fields[2])))
+    return sorted(found)
+
+
+def _ensure_default_user(etc: Path) -> None:
+    """Create `dockremap` with ranges after all existing ones, as dockerd does."""
+    try:
+        pwd.getpwnam(DEFAULT_USER)
+    except KeyError:
+        command = shutil.which("useradd")
+        if command is None:
+            remedy = "install the package passwd or shadow-utils"
+            raise ConfigError(f"user {DEFAULT_USER} cannot be made: useradd is missing; {remedy}") from None
+        done = subprocess.run(
+            [command, "--system", "--user-group", "--no-create-home", "--shell", "/bin/false", DEFAULT_USER],
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+        if done.returncode:
+            raise ConfigError(f"user {DEFAULT_USER} cannot be made: {done.stderr.strip()}") from None
+    for name in ("subuid", "subgid"):
+        if not subordinate(etc / name, DEFAULT_USER, ""):
+            start = _behind(etc / name)
+            with (etc / name).open("a") as file:
+                file.write(f"{DEFAULT_USER}:{start}:{SUBORDINATE_SIZE}\n")
+
+
+def _behind(path: Path) -> int:
+    """Return the first id after all assigned ranges."""
+    ends = [100_000]
+    if path.exists():
+        for line in path.read_text().splitlines():
+            fields = line.strip().split(":")
+            if len(fields) == 3 and fields[1].isdecimal() and fields[2].isdecimal():
+                ends.append(int(fields[1]) + int(fields[2]))
+    return max(ends)
+
+
+def new_network_namespace(id_map: IdMap) -> int:
+    """Return the fd of a network namespace that is owned by a user namespace with this map. The user namespace exists
+    as long as the network namespace; `owner_of` finds it. Raises OSError."""
+    return _with_sleeper(kernel.CLONE_NEWUSER | kernel.CLONE_NEWNET, id_map, "net")
+
+
+_ENTER = (
+    "import ctypes, os, sys; libc = ctypes.CDLL(None, use_errno=True); "
+    "fd = os.open(f'/proc/{sys.argv[1]}/ns/user', os.O_RDONLY); "
+    f"libc.setns(fd, {kernel.CLONE_NEWUSER}) or libc.unshare({kernel.CLONE_NEWNET}) or print('made', flush=True); "
+    "sys.stdin.read()"
+)
+
+
+def network_namespace_beside(pid: int) -> int:
+    """Return the fd of a network namespace that is owned by a process's user namespace. It is for a container that
+    shares another's pid or IPC namespace, and therefore its user namespace. A separate interpreter enters the
+    namespace, which is slow, but rarely needed. Raises OSError."""
+    command = [sys.executable, "-S", "-E", "-I", "-c", _ENTER, str(pid)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        if process.stdout.readline() != b"made\n":
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM), f"/proc/{pid}/ns/user")
+        return os.open(f"/proc/{process.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+
+
+def new_user_namespace(id_map: IdMap) -> int:
+    return _with_sleeper(kernel.CLONE_NEWUSER, id_map, "user")
+
+
+def reverse(id_map: IdMap) -> IdMap:
+    """Return the reverse map: from the host's owners of a container's files to those that the container sees."""
+
+    def turned(ranges: tuple[IdRange, ...]) -> tuple[IdRange, ...]:
+        return tuple(IdRange(each.outside, each.inside, each.size) for each in ranges)
+
+    return IdMap(uids=turned(id_map.uids), gids=turned(id_map.gids))
+
+
+def _with_sleeper(flags: int, id_map: IdMap, kind: str) -> int:
+    libc = ctypes.CDLL(None, use_errno=True)
+    stack = ctypes.create_string_buffer(_STACK_BYTES)
+    top = (ctypes.addressof(stack) + _STACK_BYTES) & ~15
+    sleep = ctypes.cast(libc.sleep, ctypes.c_void_p)
+    libc.clone.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p]
+    pid = libc.clone(sleep, top, flags | signal.SIGCHLD, SLEEP_S)
+    if pid < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number), "clone")
+    try:
+        for name, ranges in (("uid_map", id_map.uids), ("gid_map", id_map.gids)):
+            with open(f"/proc/{pid}/{name}", "w") as file:
+                file.write(table(ranges))
+        return os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY | os.O_CLOEXEC)
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+def check_host(data_root: str, id_map: IdMap, release: tuple[int, int]) -> None:
+    """Check whether the file system supports id-mapped mounts. They are needed because layers are shared by all users
+    and never rewritten. Raises ConfigError."""
+    if release < KERNEL_MIN:
+        raise ConfigError("userns-remap needs Linux 5.19, for overlays of id-mapped layers")
+    try:
+        namespace = new_user_namespace(id_map)
+        try:
+            tree = kernel.open_tree(os.fsencode(data_root), recursive=False)
+            try:
+                kernel.shift_owners(tree, namespace, recursive=False)
+            finally:
+                os.close(tree)
+        finally:
+            os.close(namespace)
+    except OSError as error:
+        words = (error.strerror or str(error)).lower()
+        raise ConfigError(f"userns-remap: the file system of {data_root} has no id-mapped mounts: {words}") from error

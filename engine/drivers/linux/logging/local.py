@@ -1,0 +1,267 @@
+"""The driver local: converts its options for the writer, and finds and decodes its entries.
+
+linux/supervisor/logs/local.py has the format. Caches of other drivers (LOG-06) have the same one.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator, Mapping
+from typing import IO, Any
+
+from msgspec.structs import replace
+
+from engine.aggregates.container import log_options
+from engine.aggregates.values.logging.subject import LogSubject, file_attributes
+from engine.drivers.interfaces.logs import LogEntry
+from engine.drivers.interfaces.runtime import LogSpec
+from engine.drivers.linux.logging.log_driver import LinuxLogDriver
+from engine.drivers.linux.supervisor.logs import local as writer
+from engine.errors import PortError
+from engine.gocompat import strconv as go
+from engine.gocompat.rfc3339 import fixed_time_of
+
+MAX_SIZE_BYTES = 20 << 20
+MAX_FILES = 5
+ENTRY_BYTES_MAX = 1_000_000
+"""As in moby's reader, a longer entry is invalid."""
+_LENGTH = struct.Struct(">I")
+_AROUND = 2 * _LENGTH.size
+
+
+def plan(log: LogSpec) -> dict[str, Any]:
+    return _plan(log.path, log.subject.config, log.subject)
+
+
+LOCAL = LinuxLogDriver(log_options.LOCAL, plan)
+
+
+def cache_plan(log: LogSpec) -> dict[str, Any] | None:
+    """Return the plan of the cache for `docker logs`. Its options are those of the driver local with the prefix
+    `cache-`."""
+    if not log.cache_path:
+        return None
+    options = {
+        name.removeprefix("cache-"): value for name, value in log.subject.config.items() if name.startswith("cache-")
+    }
+    return _plan(log.cache_path, options, log.subject)
+
+
+def _plan(path: str, options: Mapping[str, str], subject: LogSubject) -> dict[str, Any]:
+    attributes = file_attributes(subject)
+    return {
+        "driver": "local",
+        "path": path,
+        "max_size": go.decimal_bytes(options["max-size"]) if "max-size" in options else MAX_SIZE_BYTES,
+        "max_files": int(options.get("max-file", MAX_FILES)),
+        "compress": go.boolean(options.get("compress", "true")),
+        "attrs": b"".join(_attribute(name, value) for name, value in attributes.items()),
+    }
+
+
+def _attribute(name: str, value: str) -> bytes:
+    inside = writer.text(b"\x0a", name.encode()) + writer.text(b"\x12", value.encode())
+    return b"\x32" + writer.varint(len(inside)) + inside
+
+
+class LocalFormat:
+    """Decodes the bytes of one reader's files, in order.
+
+    Entries that were written together differ only in their line. The bytes before and after the line of the last entry
+    (source and time; attributes) are kept, and equal bytes are not decoded again.
+    """
+
+    def __init__(self) -> None:
+        self._rest = b""
+        self._before = b""
+        self._said: tuple[str, str] = ("", "")
+        self._behind: dict[bytes, Mapping[str, str] | None] = {b"": None}
+
+    def begin(self) -> None:
+        """Start another file, and drop an incomplete entry of the previous one."""
+        self._rest = b""
+
+    def entries(self, data: bytes) -> list[LogEntry]:
+        data = self._rest + data if self._rest else data
+        found: list[LogEntry] = []
+        position = 0
+        while True:
+            size = _size_at(data, position)
+            if size is None:
+                break
+            if size < 0:
+                position = _resume(data, position + 1)
+                continue
+            start = position + _LENGTH.size
+            entry = self._like_the_last(data, start, start + size) or self._entry(data[start : start + size])
+            if entry is not None:
+                found.append(entry)
+            position += size + _AROUND
+        self._rest = data[position:]
+        return found
+
+    def plugin_entries(self, data: bytes) -> list[LogEntry]:
+        """Decode what a log plugin returns: entries without their trailing length, whose lines may have their
+        newline. Raises PortError."""
+        data, position, found = self._rest + data, 0, []
+        while (start := position + _LENGTH.size) <= len(data):
+            (size,) = _LENGTH.unpack_from(data, position)
+            if size > ENTRY_BYTES_MAX:
+                raise PortError("read logs", f"error decoding log message: an entry of {size} bytes")
+            if start + size > len(data):
+                break
+            position = start + size
+            if entry := self._entry(data[start:position]):
+                found.append(replace(entry, log=entry.log[:-1]) if entry.log.endswith("\n\n") else entry)
+        self._rest = data[position:]
+        return found
+
+    def _like_the_last(self, data: bytes, start: int, end: int) -> LogEntry | None:
+        """Decode by comparison with the last entry; None if that is not possible."""
+        before = self._before
+        if not before or not data.startswith(before, start):
+            return None
+        at = start + len(before)
+        size = data[at]
+        at += 1
+        if size > 0x7F:
+            size, at = size & 0x7F | data[at] << 7, at + 1
+            if size >= 1 << 14:
+                return None
+        behind = data[at + size : end]
+        if behind not in self._behind:
+            return None
+        stream, when = self._said
+        return LogEntry(data[at : at + size].decode(errors="replace") + "\n", stream, when, self._behind[behind])
+
+    def _entry(self, data: bytes) -> LogEntry | None:
+        """Decode one entry; None if it is not a valid LogEntry."""
+        stream, time_ns, line, partial, last = "", 0, b"", False, False
+        before, behind = b"", data
+        attrs: dict[str, str] = {}
+        try:
+            for number, value, start, end in fields(data):
+                match number, value:
+                    case 1, bytes():
+                        stream = value.decode()
+                    case 2, int():
+                        time_ns = value if value < 1 << 63 else 0
+                    case 3, bytes():
+                        line, before, behind = value, data[: start + 1], data[end:]
+                    case 4, int():
+                        partial = bool(value)
+                    case 5, bytes():
+                        last = any(number == 1 and value for number, value, _, _ in fields(value))
+                    case 6, bytes():
+                        pair = {number: value for number, value, _, _ in fields(value) if isinstance(value, bytes)}
+                        attrs[pair.get(1, b"").decode()] = pair.get(2, b"").decode()
+        except (ValueError, IndexError):
+            return None
+        when = fixed_time_of(time_ns)
+        if not partial and before:
+            self._before, self._said = before, (stream, when)
+            self._behind = {b"": None, behind: attrs or None}
+        text = line.decode(errors="replace")
+        return LogEntry(text if partial and not last else text + "\n", stream, when, attrs or None)
+
+    @staticmethod
+    def seek_last(file: IO[bytes], lines: int) -> int:
+        """Go to the start of the last `lines` entries. Returns how many there are, at most `lines`. Skips an incomplete
+        entry at the end, and ignores entries before invalid data."""
+        position = file.seek(0, os.SEEK_END)
+        found = 0
+        while found < lines and position >= _AROUND:
+            size = _length(file, position - _LENGTH.size)
+            start = position - size - _AROUND
+            if size > ENTRY_BYTES_MAX or start < 0 or _length(file, start) != size:
+                if found:
+                    break
+                return _seek_from_start(file, lines)
+            position = start
+            found += 1
+        file.seek(position)
+        return found
+
+    @staticmethod
+    def first_time(head: bytes) -> str:
+        """Return the time of the first entry; "" if it cannot be decoded."""
+        entries = LocalFormat().entries(head)
+        return entries[0].time if entries else ""
+
+
+def _seek_from_start(file: IO[bytes], lines: int) -> int:
+    """The end is damaged: count complete entries from the beginning."""
+    starts: list[int] = []
+    end = file.seek(0, os.SEEK_END)
+    position = 0
+    while position + _AROUND <= end:
+        size = _length(file, position)
+        after = position + size + _AROUND
+        if size > ENTRY_BYTES_MAX or after > end or _length(file, after - _LENGTH.size) != size:
+            break
+        starts.append(position)
+        position = after
+    wanted = starts[-lines:] if lines else []
+    file.seek(wanted[0] if wanted else end)
+    return len(wanted)
+
+
+def _length(file: IO[bytes], position: int) -> int:
+    file.seek(position)
+    data = file.read(_LENGTH.size)
+    return int(_LENGTH.unpack(data)[0]) if len(data) == _LENGTH.size else -1
+
+
+def _size_at(data: bytes, position: int) -> int | None:
+    """Return the size of the entry at this position; None if it is incomplete, -1 if it is invalid."""
+    start = position + 4
+    length = data[position:start]
+    size = int.from_bytes(length)
+    after = start + size
+    if size <= ENTRY_BYTES_MAX and data[after : after + 4] == length and len(length) == 4:
+        return size
+    if len(length) < 4 or (size <= ENTRY_BYTES_MAX and len(data) - after < 4):
+        return None
+    return -1
+
+
+def _resume(data: bytes, position: int) -> int:
+    """Find the next entry: its length, followed by `source`, which moby and this engine write first."""
+    while True:
+        found = data.find(b"\x0a\x06std", position + _LENGTH.size)
+        if found < 0:
+            return max(position, len(data) - 8)
+        size = _size_at(data, found - _LENGTH.size)
+        if size is None or size >= 0:
+            return found - _LENGTH.size
+        position = found
+
+
+def fields(data: bytes) -> Iterator[tuple[int, int | bytes, int, int]]:
+    """Yield the fields of a protobuf message: number, value (varint or length-delimited), start, end. Raises
+    ValueError, IndexError."""
+    position, size = 0, len(data)
+    while position < size:
+        begin = position
+        key = data[position]
+        position += 1
+        value = shift = 0
+        while True:
+            byte = data[position]
+            position += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                break
+            shift += 7
+            if shift > 63:
+                raise ValueError("a number is too long")
+        if key & 7 == 0:
+            yield key >> 3, value, begin, position
+        elif key & 7 == 2:
+            if position + value > size:
+                raise ValueError("longer than the message")
+            position += value
+            yield key >> 3, data[position - value : position], begin, position
+        else:
+            raise ValueError(f"wire type {key & 7}")

@@ -1,0 +1,19 @@
+"""A log driver: the record that all parts of the engine know, and the plan for its writer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.container.log_options import LogDriver
+from engine.drivers.interfaces.runtime import LogSpec
+
+
+class LinuxLogDriver(msgspec.Struct, frozen=True):
+    """plan: converts a container's log settings into plain values for the writer. The value `driver` names the writer,
+    a module of supervisor/logs. Raises ValueError with the message of moby's driver."""
+
+    record: LogDriver
+    plan: Callable[[LogSpec], dict[str, Any]]

@@ -1,0 +1,65 @@
+"""Requests to a server that a container's creator has named, with limits: all containers share the shipper."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import socket
+import ssl
+import threading
+from collections.abc import Mapping
+
+import httpcore
+import httpx
+
+from engine.drivers.linux.logging.shipper.destination import REQUEST_S, DestinationError
+from engine.printable import without_password
+
+DEADLINE_S = 30.0
+ANSWER_BYTES_MAX = 1 << 16
+_host_authorities = functools.cache(ssl.create_default_context)
+
+
+class BoundedHttp:
+    """One connection. authority: a file that replaces the host's. name: in the certificate, if not that of the URL."""
+
+    def __init__(self, authority: str | None = None, name: str | None = None, *, verifies: bool = True) -> None:
+        trusted = ssl.create_default_context(cafile=authority) if authority else _host_authorities()
+        self._client = httpx.Client(
+            verify=verifies and trusted, timeout=REQUEST_S, headers={"Accept-Encoding": "identity"}
+        )
+        self._name, self._is_late = name, False
+        self._socket: socket.socket | None = None
+
+    def request(self, method: str, url: str, body: bytes, headers: Mapping[str, str]) -> tuple[httpx.Response, bytes]:
+        """Return the response and the beginning of its body. Raises DestinationError."""
+        extensions = {"sni_hostname": self._name, "trace": self._trace}
+        timer = threading.Timer(DEADLINE_S, self._cut)  # httpx limits only the time between two bytes.
+        self._is_late = False
+        timer.start()
+        try:
+            with self._client.stream(method, url, content=body, headers=headers, extensions=extensions) as response:
+                return response, next(response.iter_raw(ANSWER_BYTES_MAX), b"")
+        except httpx.HTTPError as error:
+            raise DestinationError(f"{method} {without_password(url)}: {error}") from error
+        finally:
+            timer.cancel()
+
+    def close(self) -> None:
+        self._client.close()
+        if self._socket is not None:
+            self._socket.close()
+
+    def _trace(self, step: str, facts: Mapping[str, httpcore.NetworkStream]) -> None:
+        if step.endswith("connect_tcp.complete"):
+            if self._socket is not None:
+                self._socket.close()
+            self._socket = facts["return_value"].get_extra_info("socket").dup()  # TLS takes the original over.
+        if self._is_late:
+            self._cut()
+
+    def _cut(self) -> None:
+        self._is_late = True
+        if self._socket is not None:
+            with contextlib.suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)

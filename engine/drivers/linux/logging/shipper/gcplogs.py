@@ -1,0 +1,101 @@
+"""The driver gcplogs: Google Cloud Logging, by its REST API. google-auth finds the credentials.
+
+Source: moby daemon/logger/gcplogs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import time
+from collections.abc import Mapping, Sequence
+
+import google.auth
+import httpx
+from google.auth.exceptions import GoogleAuthError
+from google.auth.transport.requests import AuthorizedSession
+
+from engine.aggregates.values.logging.subject import LogSubject, attributes
+from engine.drivers.linux.logging.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
+from engine.gocompat.rfc3339 import fixed_time_of
+
+_SCOPE = "https://www.googleapis.com/auth/logging.write"
+_METADATA = {"project": "project/project-id", "zone": "instance/zone", "name": "instance/name", "id": "instance/id"}
+_METADATA_S = 30.0
+_PING = {"textPayload": "ping", "timestamp": "1970-01-01T00:00:00Z", "insertId": "ping"}
+"""Entries with the same time and id are stored once."""
+
+
+class CloudLogging(Destination):
+    def __init__(self, subject: LogSubject) -> None:
+        self._options = subject.config
+        self._opened = contextlib.ExitStack()
+        self._container = _filled(
+            name=f"/{subject.name}",
+            id=subject.container_id,
+            imageName=subject.image_name,
+            imageId=subject.image_id,
+            created=subject.created_at,
+            command=subject.command if subject.config.get("gcp-log-cmd") == "true" else "",
+            metadata=attributes(subject),
+        )
+
+    def open(self) -> None:
+        options, host = self._options, _metadata(time.monotonic() // _METADATA_S)
+        self._project = options.get("gcp-project", host.get("project"))
+        if not self._project:
+            raise DestinationError(
+                "No project was specified and couldn't read project from the metadata server. Please specify a project"
+            )
+        named = {key: host.get(key) or options.get(f"gcp-meta-{key}", "") for key in ("zone", "name", "id")}
+        self._instance = _filled(**named)
+        self._resource = {"type": "global", "labels": {"project_id": self._project}}
+        if self._instance:
+            self._resource = {"type": "gce_instance", "labels": {"instance_id": named["id"], "zone": named["zone"]}}
+        try:
+            credentials, _ = google.auth.default(scopes=[_SCOPE])
+            self._url = f"https://logging.{credentials.universe_domain}/v2/entries:write"
+            self._session = self._opened.enter_context(AuthorizedSession(credentials))
+            self._write("ping", [_PING])
+        except (GoogleAuthError, OSError, DestinationError) as error:
+            raise DestinationError(f"unable to connect or authenticate with Google Cloud Logging: {error}") from error
+
+    def send(self, records: Sequence[LogRecord]) -> None:
+        entries = [
+            {
+                "timestamp": fixed_time_of(record.time_ns),
+                "insertId": record.ids.hex(),  # It orders lines of one moment, and makes a repetition harmless.
+                "jsonPayload": _filled(
+                    instance=self._instance, container=self._container, message=record.text.decode()
+                ),
+            }
+            for record in records
+        ]
+        self._write("gcplogs-docker-driver", entries)
+
+    def close(self) -> None:
+        self._opened.close()
+
+    def _write(self, log: str, entries: Sequence[object]) -> None:
+        place = {"logName": f"projects/{self._project}/logs/{log}", "resource": self._resource}
+        body = {**place, "entries": entries, "partialSuccess": True}
+        response = self._session.post(self._url, json=body, timeout=REQUEST_S)
+        if response.status_code != 200:
+            raise DestinationError(f"{response.status_code} {response.text}", response.status_code)
+
+
+@functools.lru_cache(maxsize=1)
+def _metadata(_period: float) -> Mapping[str, str]:
+    """Return what Compute Engine says about this host; nothing on other hosts. The answer holds for one period, because
+    a failure may pass."""
+    base = f"http://{os.environ.get('GCE_METADATA_HOST', '169.254.169.254')}/computeMetadata/v1/"
+    try:
+        with httpx.Client(base_url=base, headers={"Metadata-Flavor": "Google"}, trust_env=False) as client:
+            return {key: client.get(path).raise_for_status().text.rpartition("/")[2] for key, path in _METADATA.items()}
+    except httpx.HTTPError:
+        return {}
+
+
+def _filled(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value}

@@ -1,0 +1,73 @@
+"""The shipper's process: a thread for each container, because the clients of the destinations block. It ends when
+idle."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import logging
+import os
+import socket
+import threading
+import time
+
+import msgspec
+
+from engine.aggregates.values.logging.subject import LogSubject
+from engine.drivers.linux.logging.shipper.destination import Destination
+from engine.drivers.linux.logging.shipper.session import Session
+from engine.drivers.linux.supervisor.kernel import close_all_but
+from engine.printable import printable
+
+IDLE_S, LOOK_AGAIN_S = 10.0, 1.0
+LOG_BYTES_MAX = 10 << 20
+_DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
+"""The class in each driver's module. A module is imported at its first use."""
+_EXTRAS = {"awslogs": "aws", "gcplogs": "gcp"}
+
+
+def main(path: str) -> None:
+    """Serve the listening socket that is stdin. path: its name."""
+    close_all_but({0, 1, 2})
+    os.fchmod(2, 0o600)
+    os.chdir("/")
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    listener, busy_at = socket.socket(fileno=0), time.monotonic()
+    listener.settimeout(LOOK_AGAIN_S)
+    with listener:
+        while time.monotonic() < busy_at + IDLE_S and os.path.exists(path):
+            with contextlib.suppress(TimeoutError):
+                threading.Thread(target=_serve, args=(listener.accept()[0],)).start()
+            if os.fstat(2).st_size > LOG_BYTES_MAX:
+                os.ftruncate(2, 0)
+            if threading.active_count() > 1:
+                busy_at = time.monotonic()
+
+
+def _serve(copier: socket.socket) -> None:
+    with copier, copier.makefile("rb") as lines, contextlib.suppress(ConnectionError), contextlib.ExitStack() as stack:
+        try:
+            driver, subject = msgspec.json.decode(lines.readline(), type=tuple[str, LogSubject])
+            destination = _destination(driver, subject)
+            stack.callback(destination.close)
+            destination.open()
+        except (
+            Exception
+        ) as error:  # Whatever a destination's client raises is the reason why the container cannot start.
+            copier.sendall(f"{printable(str(error) or repr(error)):.1000}\n".encode())
+            return
+        copier.sendall(b"\n")
+        Session(copier, destination, f"{driver} of {subject.name}").run()
+
+
+def _destination(driver: str, subject: LogSubject) -> Destination:
+    """Raises ImportError, with the remedy, if the driver's library is not installed."""
+    try:
+        module = importlib.import_module(f"{__package__}.{driver}")
+    except ModuleNotFoundError as error:
+        if driver not in _EXTRAS:
+            raise
+        remedy = f"pip install 'ishmael[{_EXTRAS[driver]}]'"
+        raise ImportError(f"the log driver {driver} needs a library that is not installed: {remedy}") from error
+    destination: Destination = getattr(module, _DESTINATIONS[driver])(subject)
+    return destination

@@ -1,0 +1,42 @@
+"""The driver syslog: converts its options for the writer (linux/supervisor/logs/syslog.py)."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from engine.aggregates.container import log_options
+from engine.aggregates.values.logging.servers import facility, syslog_server
+from engine.aggregates.values.logging.subject import tag
+from engine.drivers.interfaces.runtime import LogSpec
+from engine.drivers.linux.logging.log_driver import LinuxLogDriver
+from engine.drivers.linux.logging.servers import queue, server
+
+LOCAL_PATHS = tuple(
+    (kind, path) for kind in ("unixgram", "unix") for path in ("/dev/log", "/var/run/syslog", "/var/run/log")
+)
+"""The paths of the host's own syslog, as in srslog."""
+
+
+def plan(log: LogSpec) -> dict[str, Any]:
+    options = log.subject.config
+    found = syslog_server(options.get("syslog-address", ""))
+    files = {"ca": "syslog-tls-ca-cert", "cert": "syslog-tls-cert", "key": "syslog-tls-key"}
+    security = {
+        "verify": "syslog-tls-skip-verify" not in options,  # whatever its value is, as in moby
+        # The copier has another working directory.
+        **{kind: os.path.abspath(options[name]) for kind, name in files.items() if options.get(name)},
+    }
+    return {
+        "driver": "syslog",
+        "server": server(found, tls=security) if found is not None else server(paths=LOCAL_PATHS),
+        # moby tries once more, and then drops the message
+        "queue": queue(options, patience=2),
+        "format": options.get("syslog-format", ""),
+        "facility": facility(options.get("syslog-facility", "")),
+        "tag": tag(log.subject),
+        "hostname": log.subject.hostname,
+    }
+
+
+SYSLOG = LinuxLogDriver(log_options.SYSLOG, plan)

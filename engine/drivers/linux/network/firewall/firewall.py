@@ -1,0 +1,333 @@
+"""The firewall's interface for the rest of the driver: adding and removing networks and published ports.
+
+Owns: the nft context and the nfnetlink socket. Everything here runs on the link thread.
+
+`Disabled` replaces it with `--iptables=false`: then nothing is masqueraded or isolated, and the engine relays all
+published ports, like docker-proxy in moby.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from engine.aggregates.values.drift import Difference
+from engine.drivers.linux.network.firewall import drift, link_rules, nft_elements, ruleset
+from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.ruleset import BridgeRules
+from engine.drivers.linux.network.netlink import conntrack, transport
+from engine.errors import Fault, PortError
+
+
+class Firewall(Protocol):
+    """All methods are idempotent; each is one transaction."""
+
+    def close(self) -> None: ...
+
+    def prepare(self) -> None:
+        """Write the static rules."""
+        ...
+
+    def add_network(self, rules: BridgeRules) -> None: ...
+
+    def remove_network(self, rules: BridgeRules) -> None: ...
+
+    def remove_bridge(self, bridge: str) -> None:
+        """Remove all elements of a bridge whose network is unknown."""
+        ...
+
+    def drop_strangers(self, family: str) -> None:
+        """Forward only packets of the engine's networks."""
+        ...
+
+    def dropping_families(self) -> list[str]:
+        """Return the families for which `drop_strangers` is in force."""
+        ...
+
+    def has_networks(self) -> bool:
+        """Whether any engine on this host has a network in the tables."""
+        ...
+
+    def delete_tables(self) -> None: ...
+
+    def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
+        """Let a bridge port that is not isolated reach exactly `opened` of the other ports of its bridge: exposed ports
+        (`80/tcp`) by veth. Replaces what it could reach before."""
+        ...
+
+    def close_between(self, veth: str) -> None: ...
+
+    def linkers(self) -> list[str]:
+        """Return the veths for which this engine called `open_between`."""
+        ...
+
+    def publish(self, publications: Sequence[Publication]) -> None: ...
+
+    def withdraw(self, publications: Sequence[Publication]) -> None: ...
+
+    def published(self) -> list[Publication]:
+        """Return the published ports, by DNAT or at the containers' own addresses, without those of other engines."""
+        ...
+
+    def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+        """Return the differences from the state that these networks require, except for published ports. changing:
+        networks whose elements may exist."""
+        ...
+
+    def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
+
+
+class NftablesFirewall:
+    """Tables `ip ishmael` and `ip6 ishmael` of the calling thread's namespace. The first link that needs `bridge
+    ishmael` creates it, so that a host without links has no hook on its bridges."""
+
+    def __init__(
+        self,
+        policy: ruleset.Policy,
+        engine_id: str = "",
+        port_changed: Callable[[Sequence[Publication], bool], None] = lambda *_: None,
+    ) -> None:
+        """port_changed: called after ports were published (True) or withdrawn (False)."""
+        self._port_changed = port_changed
+        self._engine_id = engine_id
+        self._refused: set[str] = set()
+        """Ports that a container of another engine uses. The failed request also withdraws them, which must be
+        ignored."""
+        self._policy, self._families = policy, policy.families
+        self._nft = Nftables()
+        self._netfilter: socket.socket = transport.open_socket(transport.NETFILTER)
+        self._expected: tuple[Sequence[BridgeRules], drift.Tables] | None = None
+        self._policies: dict[str, str] = {}
+        """The last known policy of each family's forward chain, for a table that is deleted."""
+
+    def close(self) -> None:
+        self._nft.close()
+        self._netfilter.close()
+
+    def prepare(self) -> None:
+        self._nft.apply(self._base())
+
+    def _base(self) -> str:
+        """Return the static rules, with the policies that the forward chains have, or had before they were deleted."""
+        self._read_policies()
+        policies = (ruleset.forward_policy(family, policy) for family, policy in self._policies.items())
+        return ruleset.base(self._policy) + "".join(policies)
+
+    def _read_policies(self) -> None:
+        for chain in (item["chain"] for item in self._nft.listing("list chains") if "chain" in item):
+            if (chain["table"], chain["name"]) == (ruleset.TABLE, "forward") and chain["family"] in self._families:
+                self._policies[chain["family"]] = chain.get("policy", "accept")
+
+    def _restore_and_retry(self, change: Callable[[], None]) -> None:
+        """Make a change even if another program has just deleted the tables. Their repair restores the elements."""
+        try:
+            change()
+        except (transport.Refused, PortError):
+            tables = self._nft.tables()
+            if all((family, ruleset.TABLE) in tables for family in self._families):
+                raise
+            self.prepare()
+            change()
+
+    def add_network(self, rules: BridgeRules) -> None:
+        elements = ruleset.network_elements("add", self._marked([rules])[0], self._families)
+        self._restore_and_retry(partial(self._nft.apply, elements))
+
+    def _marked(self, networks: Sequence[BridgeRules]) -> list[BridgeRules]:
+        return [replace(rules, engine_id=self._engine_id) for rules in networks]
+
+    def remove_network(self, rules: BridgeRules) -> None:
+        # Adding an element first avoids an error for a missing one; both are one transaction.
+        add = ruleset.network_elements("add", rules, self._families)
+        delete = ruleset.network_elements("delete", rules, self._families)
+        self._restore_and_retry(partial(self._nft.apply, add + delete))
+
+    def remove_bridge(self, bridge: str) -> None:
+        subnets = [_cidr(element["concat"][0]) for element in self._elements("home") if element["concat"][1] == bridge]
+        both = frozenset({4, 6})
+        sources = [(_cidr(key), str(value)) for key, value in self._elements("sources") if _cidr(key) in subnets]
+        for subnet, source in sources:
+            version = 6 if ":" in subnet else 4
+            self.remove_network(BridgeRules(bridge=bridge, subnets=(subnet,), sources={version: source}))
+        trusted = {element["concat"][0] for element in self._elements("trusted") if element["concat"][1] == bridge}
+        self.remove_network(
+            BridgeRules(bridge=bridge, subnets=tuple(subnets), unprotected=both, trusted=tuple(trusted))
+        )
+        self.remove_network(BridgeRules(bridge=bridge, subnets=(), routed=both))
+        self.remove_network(BridgeRules(bridge=bridge, subnets=(), internal=True))
+
+    def _elements(self, name: str) -> list[Any]:
+        """Return the elements of one of the engine's sets or maps, in both families."""
+        kind = "map" if name == "sources" else "set"
+        return [
+            element
+            for family in self._families
+            for item in self._nft.listing(f"list {kind} {family} {ruleset.TABLE} {name}")
+            for element in item.get(kind, {}).get("elem", ())
+        ]
+
+    def drop_strangers(self, family: str) -> None:
+        if family in self._families:
+            self._nft.apply(ruleset.forward_policy(family, "drop"))
+            self._policies[family] = "drop"
+
+    def dropping_families(self) -> list[str]:
+        self._read_policies()
+        return [family for family, policy in self._policies.items() if policy == "drop"]
+
+    def has_networks(self) -> bool:
+        return bool(self._elements("bridges"))
+
+    def delete_tables(self) -> None:
+        for family, name in self._nft.tables():
+            if name == ruleset.TABLE:
+                self._nft.apply(f"delete table {family} {name}")
+
+    def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
+        self._nft.apply(link_rules.opened(veth, opened, self._engine_id))
+
+    def close_between(self, veth: str) -> None:
+        if self._has_linkers():
+            self._nft.apply(link_rules.closed(veth))
+
+    def linkers(self) -> list[str]:
+        if not self._has_linkers():
+            return []
+        listed = self._nft.listing(f"list set bridge {ruleset.TABLE} linkers")
+        found = [drift.commented(each) for item in listed for each in item.get("set", {}).get("elem", ())]
+        return [veth for veth, engine_id in found if engine_id == self._engine_id]
+
+    def _has_linkers(self) -> bool:
+        tables = self._nft.listing("list tables bridge")
+        return any(item.get("table", {}).get("name") == ruleset.TABLE for item in tables)
+
+    def publish(self, publications: Sequence[Publication]) -> None:
+        assert_free = partial(self._assert_free, publications)
+        self._restore_and_retry(
+            partial(nft_elements.publish, self._netfilter, publications, before_replacing=assert_free)
+        )
+        conntrack.forget_udp(self._netfilter, [each.port for each in publications])
+        self._port_changed(publications, True)
+
+    def withdraw(self, publications: Sequence[Publication]) -> None:
+        refused = {each.place for each in publications} & self._refused
+        self._refused -= refused
+        nft_elements.withdraw(self._netfilter, [each for each in publications if each.place not in refused])
+        conntrack.forget_udp(self._netfilter, [each.port for each in publications])
+        self._port_changed(publications, False)
+
+    def _assert_free(self, publications: Sequence[Publication]) -> None:
+        """Raises PortError for a port that a container of another engine uses, even if that engine does not run."""
+        wanted = {each.place for each in publications}
+        own = frozenset(self.published())
+        for each in self._all_published():
+            if each.place in wanted and each not in own:
+                self._refused.add(each.place)
+                message = f"Bind for {each.place.rpartition('/')[0]} failed: port is already allocated"
+                raise PortError("publish", message, fault=Fault.CONFLICT)
+
+    def published(self) -> list[Publication]:
+        found = self._all_published()
+        theirs = self._subnets_of_others() if found else []
+        return [each for each in found if not _is_within(each.address, theirs)]
+
+    def _all_published(self) -> list[Publication]:
+        versions = (4, 6) if "ip6" in self._families else (4,)
+        return [each for version in versions for each in nft_elements.published(self._netfilter, version)]
+
+    def _subnets_of_others(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+        """Return the subnets of bridges with another engine's mark."""
+        found = []
+        for family in self._families:
+            try:
+                marked, homes = (self._elements_of(family, name) for name in ("owners", "home"))
+            except PortError:
+                continue  # An older version wrote these tables, and no engine that marks its bridges has run here.
+            owners = dict(drift.commented(each) for each in marked)
+            for element in homes:
+                subnet, bridge = element["concat"]
+                if owners.get(bridge, self._engine_id) != self._engine_id:
+                    found.append(ipaddress.ip_network(_cidr(subnet)))
+        return found
+
+    def _elements_of(self, family: str, name: str) -> list[Any]:
+        listed = self._nft.listing(f"list set {family} {ruleset.TABLE} {name}")
+        return [each for item in listed for each in item.get("set", {}).get("elem", ())]
+
+    def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+        self._read_policies()
+        required = self._wanted(networks)
+        wanted = self._wanted((*networks, *changing)) if changing else required
+        bridges = frozenset(rules.bridge for rules in (*networks, *changing))
+        found = drift.without_others(drift.read(self._nft, self._families), self._engine_id, bridges)
+        return drift.compare(found, wanted, required)
+
+    def _wanted(self, networks: Sequence[BridgeRules]) -> drift.Tables:
+        """Cached until the networks change, because checks are repeated."""
+        if self._expected is None or self._expected[0] != networks:
+            self._expected = (networks, drift.expected(self._policy, self._marked(networks)))
+        return self._expected[1]
+
+    def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
+        drift.mend(self._nft, self._base(), self._policy, self._marked(networks), difference)
+
+
+class Disabled:
+    """No rules at all."""
+
+    def close(self) -> None: ...
+
+    def prepare(self) -> None: ...
+
+    def add_network(self, rules: BridgeRules) -> None: ...
+
+    def remove_network(self, rules: BridgeRules) -> None: ...
+
+    def remove_bridge(self, bridge: str) -> None: ...
+
+    def drop_strangers(self, family: str) -> None: ...
+
+    def dropping_families(self) -> list[str]:
+        return []
+
+    def has_networks(self) -> bool:
+        return False
+
+    def delete_tables(self) -> None: ...
+
+    def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None: ...
+
+    def close_between(self, veth: str) -> None: ...
+
+    def linkers(self) -> list[str]:
+        return []
+
+    def publish(self, publications: Sequence[Publication]) -> None: ...
+
+    def withdraw(self, publications: Sequence[Publication]) -> None: ...
+
+    def published(self) -> list[Publication]:
+        return []
+
+    def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+        return []
+
+    def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
+
+
+def _is_within(address: str, subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]) -> bool:
+    return any(ipaddress.ip_address(address) in subnet for subnet in subnets)
+
+
+def _cidr(listed: object) -> str:
+    """Return a subnet from libnftables' format: `{"prefix": {"addr": ..., "len": ...}}`, or a single address."""
+    if isinstance(listed, dict):
+        prefix = listed["prefix"]
+        return f"{prefix['addr']}/{prefix['len']}"
+    return str(listed)

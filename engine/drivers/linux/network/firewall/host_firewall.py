@@ -1,0 +1,171 @@
+"""Makes the host's other firewalls leave the packets of containers to the engine's own rules.
+
+Owns: the engine's rules in iptables, its zone in firewalld, and the report of chains that it cannot open. Everything
+here may wait for another program, so it runs on a thread of its own, and never on the one that starts containers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+from engine.aggregates.values.drift import Deviation, Difference
+from engine.drivers.linux.network.firewall import firewalld, foreign_chains, iptables
+from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK, TABLE, BridgeRules
+from engine.errors import PortError
+
+logger = logging.getLogger("ishmael.firewall")
+
+IPTABLES_CHAIN, ZONE_MEMBER, FOREIGN_CHAIN = "iptables chain", "firewalld interface", "host firewall chain"
+KINDS = (IPTABLES_CHAIN, ZONE_MEMBER, FOREIGN_CHAIN)
+_IPTABLES_TABLE = "filter"
+
+
+class HostFirewall:
+    """The firewalls of the calling thread's namespace.
+
+    Args:
+        families: Those for which the engine has rules. Without any, nothing is read or changed.
+    """
+
+    def __init__(self, families: Sequence[str]) -> None:
+        self._families = families
+        self.needs_polling = False
+        """Whether there are rules whose changes netlink does not report."""
+
+    @cached_property
+    def _nft(self) -> Nftables:
+        return Nftables()
+
+    def close(self) -> None:
+        if "_nft" in vars(self):
+            self._nft.close()
+
+    def prepare(self) -> None:
+        """Write the rules in iptables. A failure is left to `look`, because most hosts work without them."""
+        for program, table in self._iptables():
+            with _logged():
+                iptables.write(program, iptables.plan_installation(table))
+
+    def add_bridge(self, bridge: str) -> None:
+        with _logged():
+            self._tell_firewalld(lambda daemon: daemon.add(bridge))
+
+    def remove_bridge(self, bridge: str) -> None:
+        with _logged():
+            self._tell_firewalld(lambda daemon: daemon.remove(bridge))
+
+    def teardown(self) -> None:
+        """Remove everything that the engine has added. Raises PortError."""
+        for program, table in self._iptables():
+            iptables.write(program, iptables.plan_removal(table))
+        for family, name in self._tables():
+            if name == _IPTABLES_TABLE and family in self._families and _is_empty(_list("table", family, name)):
+                self._nft.apply(f"delete table {family} {name}")
+        self._tell_firewalld(firewalld.Firewalld.delete_zone)
+
+    def look(self, networks: Sequence[BridgeRules]) -> list[Difference]:
+        """Return what keeps the packets of these networks from passing."""
+        if not self._families:
+            return []
+        differences = []
+        managed: set[tuple[str, str]] = set()
+        for program, table in self._iptables():
+            if iptables.plan_installation(table):
+                subject = f"{program} {iptables.CHAIN}"
+                differences.append(Difference(kind=IPTABLES_CHAIN, deviation=Deviation.MISSING, subject=subject))
+            elif rule := iptables.blocking_rule(table):
+                differences.append(_blocked(program, rule))
+        if firewalld.TABLE in self._tables():
+            with _logged(), contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
+                outside = daemon.without_zone([*(network.bridge for network in networks), MESH_LINK])
+                differences += [
+                    Difference(kind=ZONE_MEMBER, deviation=Deviation.MISSING, subject=name) for name in outside
+                ]
+                managed.add(firewalld.TABLE)
+        # A chain that the engine is about to open must not be reported as closed.
+        return differences or self._closed_chains(networks, managed)
+
+    def mend(self, difference: Difference) -> None:
+        """Raises PortError, always for a chain of another program."""
+        if difference.kind == IPTABLES_CHAIN:
+            for program, table in self._iptables():
+                iptables.write(program, iptables.plan_installation(table))
+        elif difference.kind == ZONE_MEMBER:
+            self._tell_firewalld(lambda daemon: daemon.add(difference.subject))
+        else:
+            raise PortError("mend", "the engine does not change the rules of other programs")
+
+    def _closed_chains(self, networks: Sequence[BridgeRules], managed: set[tuple[str, str]]) -> list[Difference]:
+        chains = self._nft.listing("list chains")
+        for chain in (item["chain"] for item in chains if "chain" in item):
+            if chain["name"] == iptables.CHAIN:
+                managed = {*managed, (chain["family"], chain["table"])}
+        differences = []
+        for chain in foreign_chains.forward_chains(chains):
+            family, table = chain["family"], chain["table"]
+            if table.startswith(TABLE) or (family, table) in managed:
+                continue
+            with contextlib.suppress(PortError):  # It has just been deleted, or nft is not installed.
+                if not foreign_chains.drops_by_default(chain, _list("chain", family, table, chain["name"])):
+                    continue
+                if foreign_chains.unmentioned(family, _list("table", family, table), networks):
+                    differences.append(_closed(f"{family} {table} {chain['name']}"))
+        return differences
+
+    def _iptables(self) -> Iterator[tuple[str, list[str]]]:
+        """Yield each working program with its filter table."""
+        for program in iptables.programs(self._families):
+            if (table := iptables.read(program)) is not None:
+                yield program, table
+        self.needs_polling = any(map(iptables.has_legacy_table, self._families))
+
+    def _tables(self) -> list[tuple[str, str]]:
+        return self._nft.tables() if self._families else []
+
+    def _tell_firewalld(self, change: Callable[[firewalld.Firewalld], None]) -> None:
+        """The table shows that the firewalld on the system bus is the one of this namespace."""
+        if firewalld.TABLE in self._tables():
+            with contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
+                change(daemon)
+
+
+def _closed(chain: str) -> Difference:
+    rules = "; ".join(f"insert rule {chain} {side}group {BRIDGE_GROUP} accept" for side in ("iif", "oif"))
+    words = "it drops the packets of containers"
+    remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=words, remedy=remedy)
+
+
+def _blocked(program: str, rule: str) -> Difference:
+    words = "a rule above the engine's drops the packets of containers"
+    remedy = f"To move it to the end, run: {program} -D {rule}; {program} -A {rule}"
+    subject = f"{program} FORWARD"
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, words=words, remedy=remedy)
+
+
+def _list(*subject: str) -> list[Mapping[str, Any]]:
+    """List foreign rules with the program, because the library can crash on rules that a newer version has written."""
+    try:
+        return list(json.loads(iptables.run(["nft", "--json", "list", *subject]))["nftables"])
+    except ValueError as error:
+        raise PortError("nft", f"cannot read {' '.join(subject)}: {error}") from error
+
+
+def _is_empty(table: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether a table has nothing but built-in chains that accept everything."""
+    contents = [item for item in table if not item.keys() & {"metainfo", "table"}]
+    return all(item.get("chain", {}).get("policy") == "accept" for item in contents)
+
+
+@contextlib.contextmanager
+def _logged() -> Iterator[None]:
+    try:
+        yield
+    except PortError as error:
+        logger.warning("%s", error.message)

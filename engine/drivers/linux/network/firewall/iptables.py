@@ -1,0 +1,128 @@
+"""The engine's rules in iptables, which ufw, Docker and many administrators use.
+
+A packet must be accepted by every table, so the engine's own rules cannot overrule a FORWARD chain that drops. Like
+dockerd, the engine therefore puts two jumps at the top of that chain: to DOCKER-USER, which is the administrator's, and
+to a chain that accepts the packets of its bridges. The engine's nftables rules still decide about these packets.
+
+The bridges are recognised by their interface group, so the rules do not change with the networks. They are written by
+the host's own programs, because only those know the format that ufw and Docker expect to read back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK
+from engine.errors import PortError
+
+CHAIN = "ISHMAEL-FORWARD"
+USER_CHAIN = "DOCKER-USER"
+_JUMP, _USER_JUMP = f"FORWARD -j {CHAIN}", f"FORWARD -j {USER_CHAIN}"
+_DOCKER_BRIDGES = ("docker0", "docker_gwbridge", "br-+")
+_TIMEOUT_S = 10
+
+
+def programs(families: Sequence[str]) -> list[str]:
+    """Return the installed programs: the default one of each family, and the legacy one if its table is loaded."""
+    by_target: dict[tuple[str, str], str] = {}
+    for family in families:
+        default = f"{family}tables"
+        for program in (default, f"{default}-legacy") if has_legacy_table(family) else (default,):
+            if path := shutil.which(program):
+                by_target.setdefault((family, os.path.realpath(path)), program)
+    return list(by_target.values())
+
+
+def has_legacy_table(family: str) -> bool:
+    """Whether the calling thread's namespace has a filter table of x_tables, whose changes netlink does not report."""
+    with contextlib.suppress(OSError):
+        return "filter" in Path(f"/proc/thread-self/net/{family}_tables_names").read_text().split()
+    return False
+
+
+def read(program: str) -> list[str] | None:
+    """Return the filter table as `iptables -S` prints it, or None if the kernel does not support the program."""
+    try:
+        return run([program, "--wait", "-S"]).splitlines()
+    except PortError:
+        return None
+
+
+def write(program: str, commands: Sequence[str]) -> None:
+    """Execute commands in the filter table, all or none. Raises PortError."""
+    if commands:
+        run([f"{program}-restore", "--wait", "--noflush"], "\n".join(["*filter", *commands, "COMMIT\n"]))
+
+
+def plan_installation(table: Sequence[str]) -> list[str]:
+    """Return the commands that give a table the engine's rules; none if it has them.
+
+    Rules that somebody has inserted above the jumps stay there.
+    """
+    commands = []
+    if f"-N {USER_CHAIN}" not in table:
+        commands.append(f"-N {USER_CHAIN}")
+    rules = _rules(beside_docker="-N DOCKER" in table)
+    if [line for line in table if line.startswith(f"-A {CHAIN} ")] != rules:
+        commands += [f":{CHAIN} - [0:0]", *rules]  # The first line creates the chain or empties it.
+    jumps = [line.removeprefix("-A ") for line in table if line in (f"-A {_USER_JUMP}", f"-A {_JUMP}")]
+    if _JUMP not in jumps or jumps[0] != _USER_JUMP:
+        commands += [*(f"-D {jump}" for jump in jumps), f"-I {_JUMP}", f"-I {_USER_JUMP}"]
+    return commands
+
+
+def blocking_rule(table: Sequence[str]) -> str:
+    """Return a rule above the engine's jump that discards every forwarded packet, without its `-A`; or ""."""
+    for line in table:
+        if line == f"-A {_JUMP}":
+            break
+        if line.startswith(("-A FORWARD -j DROP", "-A FORWARD -j REJECT")):
+            return line.removeprefix("-A ")
+    return ""
+
+
+def plan_removal(table: Sequence[str]) -> list[str]:
+    """Return the commands that remove the engine's rules. DOCKER-USER stays if it has rules, or if Docker uses it."""
+    chains = [CHAIN]
+    if not any(line.startswith((f"-A {USER_CHAIN} ", "-N DOCKER-FORWARD")) or line == "-N DOCKER" for line in table):
+        chains.append(USER_CHAIN)
+    commands = []
+    for chain in chains:
+        if f"-N {chain}" in table:
+            references = [line for line in table if line.startswith("-A ") and line.endswith(f" -j {chain}")]
+            commands += [*(f"-D {line.removeprefix('-A ')}" for line in references), f"-F {chain}", f"-X {chain}"]
+    return commands
+
+
+def run(command: Sequence[str], standard_input: str = "") -> str:
+    """Run one of the host's firewall programs in the calling thread's namespace, and return its output.
+
+    Raises:
+        PortError: It is missing, has failed, or has taken too long.
+    """
+    try:
+        result = subprocess.run(
+            command, input=standard_input, capture_output=True, errors="replace", timeout=_TIMEOUT_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise PortError(command[0], f"cannot run {command[0]}: {error}") from error
+    if result.returncode:
+        raise PortError(command[0], f"{command[0]} has failed: {' '.join(result.stderr.split())}")
+    return result.stdout
+
+
+def _rules(*, beside_docker: bool) -> list[str]:
+    """Packets for Docker's bridges are left to Docker's rules, which keep its unpublished ports closed."""
+    rules = [
+        f"-m devgroup --dst-group {BRIDGE_GROUP:#x} -j ACCEPT",
+        *(f"-o {bridge} -j RETURN" for bridge in _DOCKER_BRIDGES if beside_docker),
+        f"-m devgroup --src-group {BRIDGE_GROUP:#x} -j ACCEPT",
+        f"-i {MESH_LINK} -j ACCEPT",
+        f"-o {MESH_LINK} -j ACCEPT",
+    ]
+    return [f"-A {CHAIN} {rule}" for rule in rules]

@@ -1,0 +1,97 @@
+"""libnftables through ctypes: rulesets as text, listings as JSON.
+
+Owns: finding the library, and one context (with a netlink socket in the namespace of the creating thread). Does not
+know: the rules (ruleset.py). Not for the start of a container, because nft_elements.py is fifty times faster.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import json
+from typing import Any
+
+from engine.errors import Fault, PortError
+from engine.gocompat import regexp
+
+_LIBRARIES = ("libnftables.so.1", "libnftables.so")
+_CHAIN = regexp.compile(r"(?ms)^\tchain (\S+) \{\n(.*?)^\t\}$")
+_OUTPUT_JSON = 1 << 4
+
+
+class Nftables:
+    """A libnftables context. Not thread-safe: used from one thread."""
+
+    def __init__(self) -> None:
+        self._library = _load()
+        self._context = self._library.nft_ctx_new(0)
+        self._library.nft_ctx_buffer_output(self._context)
+        self._library.nft_ctx_buffer_error(self._context)
+
+    def close(self) -> None:
+        if self._context:
+            self._library.nft_ctx_free(self._context)
+            self._context = None
+
+    def apply(self, commands: str) -> None:
+        """Execute nft commands as one transaction. Raises PortError with nft's message."""
+        self._library.nft_ctx_output_set_flags(self._context, 0)
+        self._run(commands)
+
+    def listing(self, command: str) -> list[dict[str, Any]]:
+        """Return the objects of a `list` command."""
+        self._library.nft_ctx_output_set_flags(self._context, _OUTPUT_JSON)
+        objects: list[dict[str, Any]] = json.loads(self._run(command) or '{"nftables": []}')["nftables"]
+        return objects
+
+    def tables(self) -> list[tuple[str, str]]:
+        """Return the family and the name of each table."""
+        listed = (item["table"] for item in self.listing("list tables") if "table" in item)
+        return [(table["family"], table["name"]) for table in listed]
+
+    def rules(self, family: str, table: str) -> dict[str, list[str]]:
+        """Return the rules of a table by chain, in nft's notation and in order."""
+        self._library.nft_ctx_output_set_flags(self._context, 0)
+        return {
+            chain: [rule for rule in map(str.strip, body.splitlines()) if not rule.startswith("type ")]
+            for chain, body in (chain.groups() for chain in _CHAIN.finditer(self._run(f"list table {family} {table}")))
+        }
+
+    def _run(self, commands: str) -> str:
+        failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
+        output = self._library.nft_ctx_get_output_buffer(self._context) or b""
+        errors = self._library.nft_ctx_get_error_buffer(self._context) or b""
+        self._empty_cache()
+        if failed:
+            raise PortError("nft", f"nftables refused the rules: {errors.decode(errors='replace').strip()}")
+        text: str = output.decode(errors="replace")
+        return text
+
+    def _empty_cache(self) -> None:
+        """The library keeps 0.6 MiB for each table that it has read. It has no call to free that, but does so after an
+        error. A new context for each command would be slower, because closing its socket waits for the kernel."""
+        self._library.nft_run_cmd_from_buffer(self._context, b"}")
+        self._library.nft_ctx_get_output_buffer(self._context)
+        self._library.nft_ctx_get_error_buffer(self._context)
+
+
+@functools.cache
+def _load() -> ctypes.CDLL:
+    for name in _LIBRARIES:
+        try:
+            library = ctypes.CDLL(name)
+        except OSError:
+            continue
+        break
+    else:
+        raise PortError("nft", "libnftables is not installed", fault=Fault.UNAVAILABLE)
+    library.nft_ctx_new.argtypes = [ctypes.c_uint32]
+    library.nft_ctx_new.restype = ctypes.c_void_p
+    for name in ("nft_ctx_buffer_output", "nft_ctx_buffer_error", "nft_ctx_free"):
+        getattr(library, name).argtypes = [ctypes.c_void_p]
+    for name in ("nft_ctx_get_output_buffer", "nft_ctx_get_error_buffer"):
+        getattr(library, name).argtypes = [ctypes.c_void_p]
+        getattr(library, name).restype = ctypes.c_char_p
+    library.nft_run_cmd_from_buffer.argtypes = [ctypes.c_void_p, ctypes.c_char_p]
+    library.nft_ctx_output_set_flags.argtypes = [ctypes.c_void_p, ctypes.c_uint]
+    return library

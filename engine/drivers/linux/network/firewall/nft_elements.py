@@ -1,0 +1,193 @@
+"""Published ports as elements of the firewall's maps: nfnetlink messages, and reading the maps.
+
+Owns: the binary format of keys and data (each part of a concatenation is padded to four bytes), and the transactions.
+Does not know: the rules that use the maps (ruleset.py), and the owners of the ports.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import socket
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL, nla, nlmsg
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nftsocket
+
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.linux.network.firewall.ruleset import TABLE
+from engine.drivers.linux.network.netlink import transport
+
+PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
+_PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
+ANY = {4: "0.0.0.0", 6: "::"}  # noqa: S104 - a key of the maps, nothing is bound here
+
+_NEW, _GET, _DELETE = (
+    NFNL_SUBSYS_NFTABLES << 8 | kind
+    for kind in (nftsocket.NFT_MSG_NEWSETELEM, nftsocket.NFT_MSG_GETSETELEM, nftsocket.NFT_MSG_DELSETELEM)
+)
+_ELEMENTS_AT_ONCE = 256
+"""A list of elements is an attribute, whose length has 16 bits."""
+
+
+class Publication(msgspec.Struct, frozen=True, kw_only=True):
+    """One element: packets to `port` are sent to `address` (a container's), which has the same family as port.host_ip.
+    routed: they are sent to that address directly, and let through to the container's port; the rest of `port` is
+    ignored."""
+
+    port: PublishedPort
+    address: str
+    routed: bool = False
+
+    @property
+    def version(self) -> int:
+        return ipaddress.ip_address(self.address).version
+
+    @property
+    def place(self) -> str:
+        """Return the key in nft's notation, which identifies the element in the kernel."""
+        if self.routed:
+            return f"{_bracketed(self.address)}:{self.port.container_port}/{self.port.protocol}"
+        return f"{_bracketed(self.port.host_ip)}:{self.port.host_port}/{self.port.protocol}"
+
+    @property
+    def target(self) -> str:
+        return "" if self.routed else f"{_bracketed(self.address)}:{self.port.container_port}"
+
+
+def _bracketed(address: str) -> str:
+    return f"[{ipaddress.ip_address(address)}]" if ":" in address else address
+
+
+def _location(publication: Publication) -> tuple[int, str, bytes]:
+    """Return (address family, map or set, key)."""
+    port = publication.port
+    if publication.routed:
+        inside = ipaddress.ip_address(publication.address)
+        family = socket.AF_INET if inside.version == 4 else socket.AF_INET6
+        service = struct.pack(">B3xH2x", PROTOCOLS[port.protocol], port.container_port)
+        return family, "opened", inside.packed + service
+    host = ipaddress.ip_address(port.host_ip)
+    family = socket.AF_INET if host.version == 4 else socket.AF_INET6
+    service = struct.pack(">B3xH2x", PROTOCOLS[port.protocol], port.host_port)
+    if port.host_ip == ANY[host.version]:
+        return family, "published_any", service
+    return family, "published_at", host.packed + service
+
+
+def _message(family: int, name: str, elements: Sequence[Any] = ()) -> nlmsg:
+    """Return a message about one of the engine's maps or sets."""
+    message = nftsocket.nft_set_elem_list_msg()
+    message["nfgen_family"] = family
+    message["attrs"] = [("NFTA_SET_ELEM_LIST_TABLE", TABLE), ("NFTA_SET_ELEM_LIST_SET", name)]
+    if elements:
+        message["attrs"].append(("NFTA_SET_ELEM_LIST_ELEMENTS", elements))
+    return message
+
+
+def _requests(kind: int, flags: int, publications: Sequence[Publication]) -> list[bytes]:
+    """Return messages with many elements each."""
+    groups: dict[tuple[int, str], list[Any]] = {}
+    for publication in publications:
+        family, name, key = _location(publication)
+        element = [("NFTA_SET_ELEM_KEY", _value(key))]
+        if kind == _NEW and not publication.routed:
+            inside = ipaddress.ip_address(publication.address).packed
+            target = inside + struct.pack(">H2x", publication.port.container_port)
+            element.append(("NFTA_SET_ELEM_DATA", _value(target)))
+        groups.setdefault((family, name), []).append({"attrs": element})
+    return [
+        transport.encoded(_message(family, name, elements[first : first + _ELEMENTS_AT_ONCE]), kind, flags)
+        for (family, name), elements in groups.items()
+        for first in range(0, len(elements), _ELEMENTS_AT_ONCE)
+    ]
+
+
+def _value(data: bytes) -> dict[str, Any]:
+    return {"attrs": [("NFTA_DATA_VALUE", data)]}
+
+
+def publish(
+    netfilter: socket.socket,
+    publications: Sequence[Publication],
+    *,
+    before_replacing: Callable[[], None] = lambda: None,
+) -> None:
+    """Add elements, all or none, and replace those that a crash left behind. Idempotent. before_replacing: called if
+    there are such elements, and may raise."""
+    if not publications:
+        return
+    added = _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications)
+    try:
+        transport.batch(netfilter, added)
+    except transport.Refused as refused:
+        if refused.errno != errno.EEXIST:
+            raise
+    else:
+        return
+    before_replacing()
+    # The log owns every key, so an existing element is outdated, or the same one after an engine restart.
+    withdraw(netfilter, publications)
+    transport.batch(netfilter, added)
+
+
+def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> None:
+    """Delete elements with any target. Missing ones are not an error."""
+    if not publications:
+        return
+    try:
+        transport.batch(netfilter, _requests(_DELETE, 0, publications))
+    except transport.Refused as refused:
+        if refused.errno != errno.ENOENT:
+            raise
+    else:
+        return
+    for publication in publications:
+        try:
+            transport.batch(netfilter, _requests(_DELETE, 0, [publication]))
+        except transport.Refused as refused:
+            if refused.errno != errno.ENOENT:
+                raise
+
+
+def published(netfilter: socket.socket, version: int) -> list[Publication]:
+    """Return the current contents of the maps of one family."""
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    found: list[Publication] = []
+    for map_name in ("published_any", "published_at", "opened"):
+        try:
+            answers = transport.query(netfilter, _message(family, map_name), _GET, dump=True)
+        except transport.Refused as refused:
+            if refused.errno != errno.ENOENT:
+                raise
+            continue  # there is no table: it was deleted, or no engine has run here
+        read = _opened if map_name == "opened" else _decoded
+        for answer in answers:
+            found += [read(element, version) for element in answer.get_attr("NFTA_SET_ELEM_LIST_ELEMENTS") or ()]
+    return found
+
+
+def _decoded(element: nla, version: int) -> Publication:
+    key = element.get_attr("NFTA_SET_ELEM_KEY").get_attr("NFTA_DATA_VALUE")
+    data = element.get_attr("NFTA_SET_ELEM_DATA").get_attr("NFTA_DATA_VALUE")
+    protocol, host_port = struct.unpack(">B3xH2x", key[-8:])
+    (container_port,) = struct.unpack(">H2x", data[-4:])
+    port = PublishedPort(
+        host_ip=str(ipaddress.ip_address(key[:-8])) if len(key) > 8 else ANY[version],
+        host_port=host_port,
+        container_port=container_port,
+        protocol=_PROTOCOL_NAMES.get(protocol, str(protocol)),
+    )
+    return Publication(port=port, address=str(ipaddress.ip_address(data[:-4])))
+
+
+def _opened(element: nla, _version: int) -> Publication:
+    key = element.get_attr("NFTA_SET_ELEM_KEY").get_attr("NFTA_DATA_VALUE")
+    protocol, container_port = struct.unpack(">B3xH2x", key[-8:])
+    address = str(ipaddress.ip_address(key[:-8]))
+    name = _PROTOCOL_NAMES.get(protocol, str(protocol))
+    port = PublishedPort(host_ip=address, host_port=0, container_port=container_port, protocol=name)
+    return Publication(port=port, address=address, routed=True)

@@ -1,0 +1,1 @@
+"""Netlink requests, built from pyroute2's messages."""

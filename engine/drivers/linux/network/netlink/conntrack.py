@@ -1,0 +1,123 @@
+"""Deletes tracked flows when their destination changes: a published port, or the resolver of a sandbox.
+
+If a UDP flow was tracked before its port was published, it keeps its old destination as long as packets arrive. If it
+was tracked while the port was published, it keeps leading to a removed container. TCP connections end by themselves,
+unless they have never been answered (stale_flows.py).
+
+Source: linux/netfilter/nfnetlink_conntrack.h; moby deletes the same entries (drivers/bridge, clearConntrackEntries).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+from collections.abc import Callable, Collection, Iterable
+
+from pyroute2.netlink import nlmsg
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_CTNETLINK, nfctsocket
+
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.linux.network.netlink import transport
+
+_SUBSYSTEM = NFNL_SUBSYS_CTNETLINK << 8
+_LOOKS_MAX = 2
+_SEEN_REPLY = 1 << 1
+_UNANSWERED_MAX = 10_000
+"""Anybody can fill the table with unanswered flows, and each one that is read costs time and memory."""
+
+
+def forget_udp(netfilter: socket.socket, ports: Iterable[PublishedPort]) -> None:
+    """Delete the tracked flows to the host ports of published UDP ports, of both families. Idempotent."""
+    forget_flows(netfilter, {port.host_port for port in ports if port.protocol == "udp"})
+
+
+def forget_flows(netfilter: socket.socket, ports: Collection[int]) -> None:
+    """Delete the tracked UDP flows to these ports. Idempotent. The kernel filters the entries since 5.8; with older
+    ones the whole table is read and filtered here. Each query takes the kernel about 20 ms, regardless of the number of
+    flows, so many ports share one query for all flows."""
+    looks: list[Collection[int]] = [ports] if len(ports) > _LOOKS_MAX else [{port} for port in sorted(ports)]
+    for wanted in looks:
+        for family in (socket.AF_INET, socket.AF_INET6):
+            # A kernel without this interface can publish ports anyway; moby only logs a warning, too.
+            with contextlib.suppress(OSError):
+                for entry in _flows(netfilter, family, wanted):
+                    _delete(netfilter, family, entry)
+
+
+def forget_misdirected(ports: Collection[int], is_wrong: Callable[[str, int, str], bool]) -> None:
+    """Delete some of the UDP flows to these ports in the calling thread's namespace. is_wrong: takes the address and
+    the port that the client sends to, and the address that its packets reach."""
+    with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
+        for family in (socket.AF_INET, socket.AF_INET6):
+            for entry in _flows(netfilter, family, ports):
+                if is_wrong(*_destination(entry, family)):
+                    _delete(netfilter, family, entry)
+
+
+def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -> None:
+    """Delete some of the TCP flows that have seen no reply. See `forget_misdirected`."""
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    request = _message(family)
+    request["attrs"] = [
+        ("CTA_TUPLE_ORIG", {"attrs": [("CTA_TUPLE_PROTO", {"attrs": [("CTA_PROTO_NUM", socket.IPPROTO_TCP)]})]}),
+        ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", nfctsocket.FILTER_FLAG_CTA_PROTO_NUM)]}),
+        ("CTA_STATUS", 0),
+        ("CTA_STATUS_MASK", _SEEN_REPLY),
+    ]
+    with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
+        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
+        entries = transport.query(netfilter, request, kind, dump=True, limit=_UNANSWERED_MAX)
+        with transport.open_socket(transport.NETFILTER) as deletions:
+            for entry in entries:
+                if not entry.get_attr("CTA_STATUS") & _SEEN_REPLY and is_wrong(*_destination(entry, family)):
+                    _delete(deletions, family, entry)
+
+
+def _destination(entry: nlmsg, family: int) -> tuple[str, int, str]:
+    """Return the address and the port that the client sends to, and the address that its packets reach."""
+    prefix = "CTA_IP_V4" if family == socket.AF_INET else "CTA_IP_V6"
+    return (
+        entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_DST"),
+        entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_DST_PORT"),
+        entry.get_nested("CTA_TUPLE_REPLY", "CTA_TUPLE_IP", f"{prefix}_SRC"),
+    )
+
+
+def _flows(netfilter: socket.socket, family: int, ports: Collection[int]) -> list[nlmsg]:
+    service = [("CTA_PROTO_NUM", socket.IPPROTO_UDP)]
+    flags = nfctsocket.FILTER_FLAG_CTA_PROTO_NUM
+    if len(ports) == 1:
+        service += [("CTA_PROTO_DST_PORT", port) for port in ports]
+        flags |= nfctsocket.FILTER_FLAG_CTA_PROTO_DST_PORT
+    asked = _message(family)
+    asked["attrs"] = [
+        ("CTA_TUPLE_ORIG", {"attrs": [("CTA_TUPLE_PROTO", {"attrs": service})]}),
+        ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", flags)]}),
+    ]
+    found = transport.query(netfilter, asked, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET, dump=True)
+    return [entry for entry in found if _is_udp_to(entry, ports)]
+
+
+def _is_udp_to(entry: nlmsg, ports: Collection[int]) -> bool:
+    """Whether the client's packets have this destination."""
+    service = entry.get_attr("CTA_TUPLE_ORIG").get_attr("CTA_TUPLE_PROTO")
+    return service.get_attr("CTA_PROTO_NUM") == socket.IPPROTO_UDP and service.get_attr("CTA_PROTO_DST_PORT") in ports
+
+
+def _delete(netfilter: socket.socket, family: int, entry: nlmsg) -> None:
+    """By the direction of replies: in the other one, the routing mesh has a zone, which pyroute2 cannot encode."""
+    deletion = _message(family)
+    identity = ((name, entry.get_attr(name)) for name in ("CTA_TUPLE_REPLY", "CTA_ID", "CTA_ZONE"))
+    deletion["attrs"] = [(name, value) for name, value in identity if value is not None]
+    try:
+        transport.transact(netfilter, [transport.encoded(deletion, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_DELETE)])
+    except transport.Refused as refused:
+        if refused.errno != errno.ENOENT:  # it has expired in the meantime
+            raise
+
+
+def _message(family: int) -> nlmsg:
+    message = nfctsocket.nfct_msg()
+    message["nfgen_family"] = family
+    return message

@@ -1,0 +1,160 @@
+"""Sends pyroute2's netlink messages over a plain socket, many at once.
+
+Owns: the socket, a transaction over rtnetlink, a batch over nfnetlink, queries. Does not know: the content of the
+messages (links.py, nft_elements.py, conntrack.py, redirect.py).
+
+pyroute2's message classes encode and decode everything. Its sockets are not used, because each call on them runs an
+asyncio loop and waits for its own reply (docs/decisions/0016-pyroute2.md). The sockets here are blocking: the kernel
+executes a request inside `send`, so its replies are available when `send` returns. Callers use a separate thread
+(namespaces.py), because `send` may wait for the RTNL lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+from collections.abc import Iterator, Sequence
+
+from pyroute2.netlink import (
+    NETLINK_GET_STRICT_CHK,
+    NETLINK_NETFILTER,
+    NETLINK_ROUTE,
+    NLM_F_DUMP,
+    NLM_F_REQUEST,
+    NLMSG_DONE,
+    NLMSG_ERROR,
+    SOL_NETLINK,
+    nlmsg,
+)
+from pyroute2.netlink.marshal import Marshal
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg
+
+ROUTE: int = NETLINK_ROUTE
+NETFILTER: int = NETLINK_NETFILTER
+
+_BATCH_BEGIN, _BATCH_END = 0x10, 0x11
+_NETLINK_CAP_ACK = 10
+"""An error contains only the header of the refused message."""
+_RECEIVE_BYTES = 1 << 17
+_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_NOTIFICATION_BYTES_MAX = 4 << 20
+_BATCH_BYTES_MAX = 1 << 24
+
+
+class Refused(OSError):  # noqa: N818 - the kernel's answer, as `Rejected` is a rule's
+    """The kernel refused a request."""
+
+    def __init__(self, errno: int) -> None:
+        super().__init__(errno, os.strerror(errno))
+
+
+class _Answers(Marshal):  # type: ignore[misc]  # pyroute2 has no types
+    """Decodes the kernel's replies to a message, which have the same class."""
+
+    msg_map = {NLMSG_DONE: nlmsg}  # noqa: RUF012 - pyroute2's way to say it
+
+    def __init__(self, expected: type[nlmsg]) -> None:
+        super().__init__()
+        self.default_message_class = expected
+
+
+def open_socket(protocol: int) -> socket.socket:
+    """Return a netlink socket in the calling thread's network namespace. A dump returns only what matches the request's
+    fields (the addresses of one link); kernels before 4.20 return everything."""
+    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
+    if protocol == NETFILTER:
+        # A container may publish all 65,535 ports in one batch, which is one send.
+        with contextlib.suppress(PermissionError):
+            opened.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BATCH_BYTES_MAX)
+    else:
+        with contextlib.suppress(OSError):
+            opened.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
+    with contextlib.suppress(OSError):
+        opened.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
+    opened.bind((0, 0))
+    return opened
+
+
+def subscribe(protocol: int, groups: int) -> socket.socket:
+    """Return a socket for the notifications of the calling thread's namespace. groups: a bit for each."""
+    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    with contextlib.suppress(PermissionError):  # A rootless engine keeps the default.
+        opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _NOTIFICATION_BYTES_MAX)
+    opened.bind((0, groups))
+    return opened
+
+
+def notifications(opened: socket.socket, decoder: Marshal, limit: int) -> Iterator[nlmsg]:
+    """Yield the messages of at most `limit` datagrams that have arrived. Raises OSError(ENOBUFS) if some were lost."""
+    with contextlib.suppress(BlockingIOError):
+        for _ in range(limit):
+            yield from decoder.parse(opened.recv(_RECEIVE_BYTES))
+
+
+def encoded(message: nlmsg, kind: int, flags: int = 0) -> bytes:
+    """Return a request in binary form. kind: RTM_NEWLINK etc. flags: NLM_F_CREATE etc."""
+    header = message["header"]
+    header["type"] = kind
+    header["flags"] = NLM_F_REQUEST | flags
+    message.encode()
+    return bytes(message.data)
+
+
+def transact(route: socket.socket, requests: Sequence[bytes]) -> None:
+    """Send all requests at once. They are independent: those after a refused one are still executed. Raises Refused for
+    the first refused one."""
+    if requests:  # the kernel refuses an empty message
+        _send(route, requests)
+
+
+def batch(netfilter: socket.socket, requests: Sequence[bytes]) -> None:
+    """Execute all nftables requests, or none. Raises Refused for the first refused one."""
+    _send(netfilter, (_edge(_BATCH_BEGIN), *requests, _edge(_BATCH_END)))
+
+
+@functools.cache
+def _edge(kind: int) -> bytes:
+    message = nfgen_msg()
+    message["res_id"] = NFNL_SUBSYS_NFTABLES
+    return encoded(message, kind)
+
+
+def _send(opened: socket.socket, requests: Sequence[bytes]) -> None:
+    """The kernel executes the requests inside `send`, and reports errors in their order. Requests without an error are
+    done. Acknowledgements would add nothing, and each takes a system call."""
+    opened.send(b"".join(requests))
+    refused = 0
+    while True:
+        try:
+            received = opened.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            break
+        for answer in _Answers(nlmsg).parse(received):
+            if answer["header"]["type"] == NLMSG_ERROR:
+                refused = refused or -answer["error"]
+    if refused:
+        raise Refused(refused)
+
+
+def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = False, limit: int = 0) -> list[nlmsg]:
+    """Return the replies to one request, of its own class: all of them for a dump, or one. Raises Refused.
+    limit: stop after so many, which leaves the socket unusable."""
+    opened.send(encoded(message, kind, NLM_F_DUMP if dump else 0))
+    answers = []
+    for answer in _received(opened, type(message)):
+        if answer["header"]["type"] == NLMSG_ERROR:
+            raise Refused(-answer["error"])
+        if answer["header"]["type"] == NLMSG_DONE:
+            break
+        answers.append(answer)
+        if not dump or len(answers) == limit:
+            break
+    return answers
+
+
+def _received(opened: socket.socket, expected: type[nlmsg]) -> Iterator[nlmsg]:
+    answers = _Answers(expected)
+    while True:
+        yield from answers.parse(opened.recv(_RECEIVE_BYTES))

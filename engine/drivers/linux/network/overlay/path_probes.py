@@ -1,0 +1,142 @@
+"""Sends and answers the probes of the data path (docs/design/overlay.md, "Probes").
+
+A probe is a VXLAN packet of a real network, so it passes the same routes, firewalls and encryption as the packets of
+containers. The receiver's VXLAN device unpacks it, and the engine reads the frame from a packet socket.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import logging
+import secrets
+import socket
+import struct
+from functools import partial
+
+import trio
+
+from engine.aggregates.values.swarm.data_path import DataPath, DataPeer
+from engine.concurrency.bulkhead import run_forever
+from engine.drivers.linux.network.overlay.rules import PROBE_MAC, PROBE_MARK, family_of, mesh_mac
+from engine.drivers.linux.network.overlay.wireguard import wire_address
+from engine.drivers.linux.network.state import Kernel
+
+_ETHERTYPE = 0x88B5
+"""IEEE 802 reserves it for local use."""
+_VXLAN_HAS_VNI = 0x08000000
+_HEADERS = struct.Struct("!II6s6sH")
+"""VXLAN (RFC 7348) and Ethernet."""
+_MESSAGE = struct.Struct("!?IH8s")
+"""Whether it is a reply, the VNI, the sender's number, and a nonce."""
+# From linux/in.h, linux/in6.h and linux/filter.h.
+_MTU_DISCOVER = {socket.AF_INET: (socket.IPPROTO_IP, 10), socket.AF_INET6: (socket.IPPROTO_IPV6, 23)}
+_PMTUDISC_PROBE = 3
+_SO_ATTACH_FILTER = 26
+_LOAD, _JUMP_IF_EQUAL, _RETURN, _SKF_AD_MARK = 0x20, 0x15, 0x06, 0xFFFFF014
+
+logger = logging.getLogger("ishmael.swarm")
+
+
+class PathProbes:
+    """Both ends of the probes of one node."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._path = DataPath()
+        self._source = ""
+        self._listening: trio.CancelScope | None = None
+        self._replies: dict[bytes, trio.Event] = {}
+
+    async def follow(self, path: DataPath, source: str) -> None:
+        """Answer the probes of the path's peers from now on.
+
+        Args:
+            source: The outer address of unencrypted packets; "" lets the route choose.
+        """
+        assert self._kernel.nursery is not None, "the driver is running"
+        self._path, self._source = path, source
+        is_needed = bool(path.peers and path.links)
+        if is_needed and self._listening is None:
+            try:
+                listener = await self._kernel.names.call(_open_listener)
+            except OSError as error:
+                logger.warning("this node cannot answer the probes of its data path: %s", error)
+                return
+            self._listening = trio.CancelScope()
+            self._kernel.nursery.start_soon(self._listen, listener, self._listening, name="data path probes")
+        elif not is_needed and self._listening is not None:
+            self._listening.cancel()
+            self._listening = None
+
+    async def probe(self, vni: int, peer: DataPeer, size_bytes: int, timeout_s: float) -> bool:
+        """See `Overlays.probe`."""
+        nonce = secrets.token_bytes(8)
+        reply = self._replies[nonce] = trio.Event()
+        try:
+            await self._send(vni, peer, nonce, size_bytes=size_bytes)
+            with trio.move_on_after(timeout_s):
+                await reply.wait()
+        finally:
+            del self._replies[nonce]
+        return reply.is_set()
+
+    async def _listen(self, listener: socket.socket, scope: trio.CancelScope) -> None:
+        with listener, scope:
+            async with trio.open_nursery() as nursery:
+                run_forever(nursery, "data path replies", partial(self._receive, listener))
+
+    async def _receive(self, listener: socket.socket) -> None:
+        while True:
+            await trio.lowlevel.wait_readable(listener)
+            message = listener.recv(_MESSAGE.size)
+            if len(message) < _MESSAGE.size:
+                continue
+            is_reply, vni, number, nonce = _MESSAGE.unpack(message)
+            if is_reply and nonce in self._replies:
+                self._replies[nonce].set()
+            elif not is_reply and (peer := next((peer for peer in self._path.peers if peer.number == number), None)):
+                await self._send(vni, peer, nonce, is_reply=True)
+
+    async def _send(
+        self, vni: int, peer: DataPeer, nonce: bytes, *, size_bytes: int = 0, is_reply: bool = False
+    ) -> None:
+        path = self._path
+        link = next((link for link in path.links if link.vni == vni), None)
+        if link is None:
+            return
+        source, destination = self._source, peer.address
+        if link.is_encrypted:
+            source, destination = wire_address(path.own.number), wire_address(peer.number)
+        own_mac = bytes.fromhex(mesh_mac(path.own.number).replace(":", ""))
+        headers = _HEADERS.pack(_VXLAN_HAS_VNI, vni << 8, PROBE_MAC, own_mac, _ETHERTYPE)
+        message = _MESSAGE.pack(is_reply, vni, path.own.number, nonce).ljust(size_bytes, b"\0")
+        await self._kernel.names.call(partial(_send_datagram, headers + message, source, (destination, path.port)))
+
+
+def _send_datagram(datagram: bytes, source: str, destination: tuple[str, int]) -> None:
+    """Send without fragmentation. A packet that this host refuses to send is lost like any other."""
+    family = family_of(destination[0]).number
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
+        sender.setsockopt(*_MTU_DISCOVER[family], _PMTUDISC_PROBE)
+        sender.bind((source, 0))
+        sender.sendto(datagram, destination)
+
+
+def _open_listener() -> socket.socket:
+    """Return a socket for the frames that the guard rules have marked, which no container can send. Raises OSError."""
+    program = (
+        (_LOAD, 0, 0, _SKF_AD_MARK),
+        (_JUMP_IF_EQUAL, 0, 1, PROBE_MARK),
+        (_RETURN, 0, 0, _MESSAGE.size),
+        (_RETURN, 0, 0, 0),
+    )
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
+    with contextlib.ExitStack() as undo:
+        listener = undo.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ETHERTYPE)))
+        listener.setsockopt(
+            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code))
+        )
+        listener.setblocking(False)
+        undo.pop_all()
+    return listener

@@ -1,0 +1,1 @@
+"""Published ports: the sockets that reserve them, and the userland proxy."""

@@ -1,0 +1,66 @@
+"""Frees TCP clients whose first packet arrived while a published port was changing.
+
+Connection tracking decides where a flow leads at its first packet. If that went to a container that has just ended, or
+arrived just before the port was published, every retransmission goes the same way, and the client waits for minutes.
+Deleting such a flow lets the next retransmission find the current container.
+
+The kernel takes about 20 ms to search its table, so this happens in the background, once for many changes.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import trio
+
+from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.namespaces import NamespaceThread
+from engine.drivers.linux.network.netlink import conntrack, links, transport
+
+DELAY_S = 0.5
+"""A client retransmits after one second."""
+
+
+class StaleFlows:
+    """Create it on the event loop's thread."""
+
+    def __init__(self, thread: NamespaceThread) -> None:
+        self._thread = thread
+        self._token = trio.lowlevel.current_trio_token()
+        self._targets: dict[int, dict[int, str]] = {}
+        """By IP version, the changed host ports with their containers' addresses; "" for a withdrawn one."""
+        self._has_changes = trio.Event()
+
+    def port_changed(self, publications: Sequence[Publication], is_published: bool) -> None:
+        """Note ports that were published or withdrawn. May be called from any thread."""
+        if publications:
+            self._token.run_sync_soon(self._note, publications, is_published)
+
+    async def run(self) -> None:
+        """Delete stale flows until cancelled."""
+        while True:
+            await self._has_changes.wait()
+            await trio.sleep(DELAY_S)
+            targets, self._targets, self._has_changes = self._targets, {}, trio.Event()
+            for version, ports in targets.items():
+                await self._thread.call(partial(_forget, version, ports))
+
+    def _note(self, publications: Sequence[Publication], is_published: bool) -> None:
+        for publication in publications:
+            if publication.port.protocol == "tcp" and not publication.routed:
+                ports = self._targets.setdefault(publication.version, {})
+                ports[publication.port.host_port] = publication.address if is_published else ""
+                self._has_changes.set()
+
+
+def _forget(version: int, targets: Mapping[int, str]) -> None:
+    with transport.open_socket(transport.ROUTE) as route:
+        local = {address for addresses in links.all_addresses(route).values() for address, _ in addresses}
+
+    def is_stale(destination: str, port: int, reached: str) -> bool:
+        is_for_host = destination in local or ipaddress.ip_address(destination).is_loopback
+        return port in targets and is_for_host and reached != targets[port]
+
+    conntrack.forget_unanswered(version, is_stale)

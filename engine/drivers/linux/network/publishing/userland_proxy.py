@@ -1,0 +1,189 @@
+"""A relay in the engine from a host port to a container port, for connections that DNAT cannot serve
+(docs/design/network.md).
+
+Owns: copying TCP streams with half-close, and UDP datagrams with one upstream socket per client. Does not know:
+hostports.py, which binds the socket, and closes it after the relay was cancelled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import resource
+import socket
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from engine.concurrency.bulkhead import Bulkhead
+from engine.drivers.linux.network.connections import Place, Places, serve_connections
+from engine.sockets.accepting import SHORT_OF_DESCRIPTORS
+
+_CHUNK_BYTES = 65536
+_CONNECTIONS_MAX = 8192
+"""For TCP and for UDP. A connection costs the engine about 15 KiB."""
+_IPV6_SUBNET_BYTES = 8
+_UDP_IDLE_S = 90
+"""The same as moby's UDPConnTrackTimeout."""
+OpenSocket = Callable[[int, int], Awaitable[trio.socket.SocketType]]
+"""By family and kind."""
+Connect = Callable[[], Awaitable[trio.socket.SocketType]]
+
+
+class Relays:
+    """The common part of all relays of an engine: the limits of their connections."""
+
+    def __init__(self, open_socket: OpenSocket) -> None:
+        self._open_socket = open_socket
+        self._tcp_places = Places(_connections_max())
+        # The sender of a datagram can be forged, so UDP flows must not displace TCP connections.
+        self._udp_places = Places(_connections_max())
+        self._bulkhead = Bulkhead("port relay")
+
+    async def run(self, scope: trio.CancelScope, bound: socket.socket, target: tuple[str, int]) -> None:
+        """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed."""
+        served = trio.socket.from_stdlib_socket(bound)
+        connect = partial(_connected, self._open_socket, served.type, target)
+
+        async def serve(client: trio.SocketStream, place: Place) -> None:
+            with contextlib.suppress(OSError):
+                await _join_streams(client, connect, place)
+
+        with scope:
+            if served.type == socket.SOCK_DGRAM:
+                await self._bulkhead.keep_up(partial(_serve_udp, served, connect, self._udp_places, self._bulkhead))
+            elif served.proto in (0, socket.IPPROTO_TCP):
+                await serve_connections(trio.SocketListener(served), serve, self._tcp_places, _peer_of, self._bulkhead)
+
+
+def _connections_max() -> int:
+    """With two descriptors for TCP and one for UDP, this is at most half of the engine's limit."""
+    descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return min(max(descriptors_max // 6, 16), _CONNECTIONS_MAX)
+
+
+def _client_of(host: str) -> str | bytes:
+    """Return what identifies a client: its IPv4 address or its IPv6 subnet, in which it can choose any address."""
+    if ":" not in host:
+        return host
+    return socket.inet_pton(socket.AF_INET6, host.partition("%")[0])[:_IPV6_SUBNET_BYTES]
+
+
+def _peer_of(stream: trio.SocketStream) -> str | bytes:
+    try:
+        return _client_of(stream.socket.getpeername()[0])
+    except OSError:  # The client has reset the connection already.
+        return ""
+
+
+async def _join_streams(client: trio.SocketStream, connect: Connect, place: Place) -> None:
+    upstream = trio.SocketStream(await connect())
+    with _detached(upstream) as inner, _detached(client) as outer:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_copy, outer, inner, place)
+                nursery.start_soon(_copy, inner, outer, place)
+        except* OSError:
+            pass  # One side has reset its connection, which ends both directions.
+
+
+def _detached(stream: trio.SocketStream) -> socket.socket:
+    """Take the socket out of a stream, for calls that never wait."""
+    sock = socket.socket(fileno=stream.socket.detach())
+    sock.setblocking(False)
+    return sock
+
+
+async def _copy(source: socket.socket, sink: socket.socket, place: Place) -> None:
+    while True:
+        await trio.lowlevel.wait_readable(source)
+        moved_bytes = _move(source, sink)
+        if moved_bytes == 0:
+            break
+        if moved_bytes is None:
+            await trio.lowlevel.wait_writable(sink)
+        place.used()
+    sink.shutdown(socket.SHUT_WR)
+
+
+def _move(source: socket.socket, sink: socket.socket) -> int | None:
+    """Move as many bytes as the sink accepts now.
+
+    The rest stays in the source's socket, so a connection that is idle or stalled holds no buffer in the engine.
+
+    Returns:
+        The number of bytes; 0 at the end of the stream; None if a socket is not ready.
+    """
+    try:
+        data = source.recv(_CHUNK_BYTES, socket.MSG_PEEK)
+        if not data:
+            return 0
+        sent = sink.send(data)
+    except BlockingIOError:
+        return None
+    source.recv(sent, socket.MSG_TRUNC)  # Discards the bytes without copying them again.
+    return sent
+
+
+class _UdpClient:
+    """upstream: the socket for this client's datagrams."""
+
+    __slots__ = ("address", "place", "upstream")
+
+    def __init__(self, address: tuple[object, ...], upstream: trio.socket.SocketType) -> None:
+        self.address = address
+        self.upstream = upstream
+        self.place: Place | None = None
+
+
+async def _serve_udp(listener: trio.socket.SocketType, connect: Connect, places: Places, bulkhead: Bulkhead) -> None:
+    clients: dict[tuple[object, ...], _UdpClient] = {}
+
+    async def answer(client: _UdpClient) -> None:
+        with bulkhead.contain():
+            try:
+                with client.upstream, places.take(_client_of(str(client.address[0]))) as client.place:
+                    await _answer_udp(listener, client)
+            finally:
+                clients.pop(client.address, None)
+
+    async with trio.open_nursery() as nursery:
+        while True:
+            try:
+                data, address = await listener.recvfrom(_CHUNK_BYTES)
+            except ConnectionError:
+                continue
+            client = clients.get(address)
+            if client is None:
+                try:
+                    client = clients[address] = _UdpClient(address, await connect())
+                except OSError as error:
+                    if error.errno in SHORT_OF_DESCRIPTORS:
+                        places.free_one()
+                    continue
+                nursery.start_soon(answer, client)
+            elif client.place is not None:
+                client.place.used()
+            with contextlib.suppress(OSError, trio.ClosedResourceError):
+                await client.upstream.send(data)
+
+
+async def _answer_udp(listener: trio.socket.SocketType, client: _UdpClient) -> None:
+    with contextlib.suppress(OSError, trio.TooSlowError):
+        while True:
+            with trio.fail_after(_UDP_IDLE_S):
+                data = await client.upstream.recv(_CHUNK_BYTES)
+            await listener.sendto(data, client.address)
+            del data  # An idle flow must not hold its last datagram.
+
+
+async def _connected(open_socket: OpenSocket, kind: int, target: tuple[str, int]) -> trio.socket.SocketType:
+    family = socket.AF_INET if ipaddress.ip_address(target[0]).version == 4 else socket.AF_INET6
+    opened = await open_socket(family, kind)
+    try:
+        await opened.connect(target)
+    except BaseException:
+        opened.close()
+        raise
+    return opened

@@ -1,0 +1,126 @@
+"""The kernel's objects for an endpoint: its veth, the configuration of both ends, and the targets of its published
+ports. Pure.
+
+Does not know: sockets, threads, and what already exists (sandboxes.py, inspector.py).
+"""
+
+from __future__ import annotations
+
+import ipaddress
+
+from engine.aggregates.values.network.bridge_options import ROUTED
+from engine.aggregates.values.network.drivers import BRIDGED
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.interfaces.network import Join
+from engine.drivers.linux.network import bridge as networks
+from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.ruleset import Policy
+from engine.drivers.linux.network.netlink import links
+
+
+def pair(join: Join, netns_fd: int, bridge: int) -> bytes:
+    """Return the request for an endpoint's new pair. The settings inside the namespace (`configuration`) and on the
+    bridge's port (`bridge_port`) are separate. bridge: its index."""
+    return links.new_veth(
+        veth_name(join.endpoint.endpoint_id),
+        join.interface,
+        netns_fd,
+        mtu=networks.mtu_of(join.network),
+        master=bridge,
+        mac_address=join.endpoint.mac_address,
+        up=True,
+    )
+
+
+def attachment(join: Join, veth: int, bridge: int) -> list[bytes]:
+    """Return the requests that configure the host's end of an existing pair again. veth, bridge: indexes."""
+    return [links.set_link(veth, mtu=networks.mtu_of(join.network), master=bridge, up=True), *bridge_port(join)]
+
+
+def bridge_port(join: Join) -> list[bytes]:
+    """Return the settings of the bridge's port for an endpoint, if any."""
+    isolated = not networks.icc_of(join.network)
+    if not isolated and not join.ports:
+        return []
+    # With br_netfilter, a container that connects to its own published port gets the reply on the bridge, through the
+    # port of its request: the packet never reaches the IP layer.
+    return [links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=bool(join.ports), isolated=isolated)]
+
+
+def is_bridged(join: Join) -> bool:
+    """Whether the endpoint's link has an end on the host."""
+    return join.network.driver in BRIDGED
+
+
+def veth_name(endpoint_id: str) -> str:
+    return f"veth{endpoint_id[:7]}"
+
+
+def publications_of(join: Join, policy: Policy) -> list[Publication]:
+    """Return the elements of an endpoint's ports whose host address has a family of the endpoint. Internal networks
+    publish nothing, as in moby, and neither do containers that are directly on the physical network."""
+    if join.network.internal or not is_bridged(join):
+        return []
+    found: dict[str, Publication] = {}
+    for port in (*join.ports, *(port for port in join.other_ports if is_routed(join, port))):
+        address = _address_of_family(join, _version(port.host_ip))
+        routed = is_routed(join, port)
+        if address and (port.host_port or routed) and (policy.ipv6 or ":" not in address):
+            publication = Publication(port=port, address=address, routed=routed)
+            found.setdefault(publication.place, publication)
+            if not routed and (policy.direct_routing or networks.trusted_interfaces(join.network)):
+                opened = Publication(port=port, address=address, routed=True)
+                found.setdefault(opened.place, opened)
+    return list(found.values())
+
+
+def is_routed(join: Join, port: PublishedPort) -> bool:
+    """Whether a port is reached at the container's own address, because other hosts route to the network."""
+    version = _version(target_of(join, port) or port.host_ip)
+    return is_bridged(join) and networks.gateway_mode(join.network, version) == ROUTED
+
+
+def needs_relay(join: Join, port: PublishedPort) -> bool:
+    """IPv6 addresses are relayed: `::1` cannot be DNATed, and a container may have no IPv6 address. If DNAT can serve
+    the packet, it has priority. The same applies to an IPv4 host address of a container without IPv4."""
+    return _version(port.host_ip) == 6 or not join.endpoint.ipv4_address
+
+
+def target_of(join: Join, port: PublishedPort) -> str:
+    version = _version(port.host_ip)
+    return _address_of_family(join, version) or _address_of_family(join, 10 - version)
+
+
+def _address_of_family(join: Join, version: int) -> str:
+    return join.endpoint.ipv4_address if version == 4 else join.endpoint.ipv6_address
+
+
+def _version(address: str) -> int:
+    return ipaddress.ip_address(address).version
+
+
+def identity(join: Join, index: int) -> bytes:
+    """Return the request that sets the name and the MAC address of a container's end that was created without them."""
+    mtu = networks.mtu_of(join.network)
+    return links.set_link(index, name=join.interface, mac_address=join.endpoint.mac_address, mtu=mtu)
+
+
+def configuration(join: Join, index: int) -> list[bytes]:
+    """Return the addresses, up, and default routes for one send."""
+    endpoint = join.endpoint
+    requests = []
+    if endpoint.ipv4_address:
+        requests.append(links.new_address(index, endpoint.ipv4_address, endpoint.ipv4_prefix_length))
+    if endpoint.ipv6_address:
+        requests.append(links.new_address(index, endpoint.ipv6_address, endpoint.ipv6_prefix_length))
+    requests += [links.new_address(index, address, 64 if ":" in address else 16) for address in join.link_local]
+    requests.append(links.set_up(index))
+    # A next hop may need a route on the link.
+    for route in sorted(endpoint.routes, key=lambda route: bool(route.next_hop)):
+        if not route.is_default:
+            requests.append(links.new_route(index, route.destination, route.next_hop))
+    return requests + default_routes(join, index)
+
+
+def default_routes(join: Join, index: int) -> list[bytes]:
+    return [links.new_route(index, *route) for route in join.default_routes]

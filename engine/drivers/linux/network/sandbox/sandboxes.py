@@ -1,0 +1,591 @@
+"""Sandboxes: a container's network namespace, its endpoints, and the host ports that lead to them.
+
+Owns: veth pairs, addresses and routes inside a namespace, DNAT elements, port reservations and relays. Does not know:
+how addresses and ports were allocated, and when a container starts.
+
+A start passes a single job to the link thread: veth pairs, their configuration inside, and the ports.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network import endpoint_options
+from engine.aggregates.values.network.drivers import OVERLAY
+from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
+from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.drivers.interfaces.network import Join
+from engine.drivers.interfaces.runtime import ConfirmPid
+from engine.drivers.linux.network import bridge as networks
+from engine.drivers.linux.network import namespaces
+from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.link_driver import LinkDriver
+from engine.drivers.linux.network.namespaces import Owner, ReadySandbox
+from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network.publishing import hostports
+from engine.drivers.linux.network.publishing.hostports import Reservation
+from engine.drivers.linux.network.publishing.userland_proxy import Relays
+from engine.drivers.linux.network.sandbox import plugin_links
+from engine.drivers.linux.network.sandbox.joining import (
+    bridge_port,
+    configuration,
+    default_routes,
+    identity,
+    is_bridged,
+    is_routed,
+    needs_relay,
+    pair,
+    publications_of,
+    target_of,
+    veth_name,
+)
+from engine.drivers.linux.network.state import Kernel
+from engine.errors import Fault, PortError
+
+_ABANDONED_MAX = 4096
+
+
+class _Held:
+    """The engine's resources for one joined endpoint. netns_fd: for a link without an end on the host, its
+    namespace."""
+
+    __slots__ = ("netns_fd", "relays", "reservations")
+
+    def __init__(self, reservations: list[Reservation], netns_fd: int = -1) -> None:
+        self.reservations = reservations
+        self.relays: list[trio.CancelScope] = []
+        self.netns_fd = netns_fd
+
+    def leave_clients_attached(self) -> None:
+        for scope in self.relays:
+            scope.cancel()
+        hostports.release(self.reservations)
+        if self.netns_fd >= 0:
+            os.close(self.netns_fd)
+            self.netns_fd = -1
+
+
+class LinuxSandboxes:
+    """The `Sandboxes` port.
+
+    Args:
+        confirm_pid: None if the caller itself keeps pids from being used again, as the parent of the processes.
+    """
+
+    def __init__(self, kernel: Kernel, confirm_pid: ConfirmPid | None = None) -> None:
+        self._confirm_pid = confirm_pid
+        self._kernel = kernel
+        self._relays = Relays(kernel.socket_to_containers)
+        self._opened: dict[ContainerID, ReadySandbox] = {}
+        self._held: dict[tuple[ContainerID, str], _Held] = {}
+        self._abandoned: dict[tuple[str, str], str] = {}
+        """The veths that were left to disappear with their namespaces, by network and address."""
+
+    async def open(
+        self,
+        container_id: ContainerID,
+        sysctls: Mapping[str, str],
+        *,
+        joined: bool = True,
+        remapped: bool = False,
+        beside: int = 0,
+    ) -> int:
+        """Return the fd of a namespace with lo up and `sysctls` (`net.*`) written; the caller closes it. joined: it is
+        one of the pool, and `join` or `leave` (possibly without joins) must follow, because until then a socket of the
+        driver holds it, too."""
+        owner = Owner(id_map=self._kernel.options.id_map if remapped else None, beside=beside)
+        if not joined:
+            try:
+                bare = await self._kernel.links.call(lambda: namespaces.make_sandbox(sysctls, owner))
+            except OSError as error:
+                raise _sysctl_failed(error) from error
+            bare.route.close()
+            return bare.netns_fd
+        ready = await self._kernel.pool.take(owner)
+        wanted = {name: value for name, value in sysctls.items() if self._kernel.pool_sysctls.get(name) != value}
+        if wanted:
+            ready.has_own_sysctls = True
+            try:
+                await self._kernel.links.call(lambda: namespaces.write_sysctls(wanted), netns_fd=ready.netns_fd)
+            except OSError as error:
+                ready.close()
+                raise _sysctl_failed(error) from error
+        self._forget_opened(container_id)
+        self._opened[container_id] = ready
+        return os.dup(ready.netns_fd)
+
+    async def enter(self, container_id: ContainerID, pid: int) -> int:
+        """Return the fd of the namespace of a running container's first process; the caller closes it."""
+        try:
+            netns_fd = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as error:
+            raise _not_running(error) from error
+        try:
+            if self._confirm_pid is not None:
+                await self._confirm_pid(container_id, pid)
+        except BaseException as error:
+            os.close(netns_fd)
+            if isinstance(error, PortError) and error.errno == errno.ESRCH:
+                raise _not_running(error) from error
+            raise
+        return netns_fd
+
+    def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
+        """The path leads to a descriptor of the engine, so that a crash leaves no mount."""
+        if (container_id, endpoint_id) not in self._held:
+            self._held[container_id, endpoint_id] = _Held([], os.dup(netns_fd))
+        return f"/proc/{os.getpid()}/fd/{self._held[container_id, endpoint_id].netns_fd}"
+
+    async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:
+        """Return the first ethN that a running container's namespace does not have."""
+        try:
+            taken = _interfaces(pid)
+        except OSError as error:
+            raise _not_running(error) from error
+        return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
+
+    async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
+        """Join endpoints and publish their ports, all or nothing. Raises PortError with moby's message."""
+        linked = [join for join in joins if self._kernel.connects(join)]
+        ready = self._opened.pop(container_id, None)
+        held: list[tuple[Join, list[Reservation]]] = []
+        try:
+            for join in linked:
+                held.append((join, self._reserve(join)))
+            addresses = [address for join in linked for address in _addresses(join) if address in self._abandoned]
+            for veth in {self._abandoned.pop(address) for address in addresses}:
+                await self._kernel.links.call(partial(self._delete, veth))
+            if linked:
+                await self._kernel.links.call(lambda: self._join(netns_fd, linked, ready))
+        except BaseException:
+            for _, reservations in held:
+                hostports.release(reservations)
+            raise
+        finally:
+            if ready is not None:
+                ready.close()
+                self._kernel.pool.refill()
+        for join, reservations in held:
+            self._kernel.network_names[join.network.network_id] = join.network.name
+            if is_bridged(join):
+                self._hold(container_id, join, reservations)
+            else:
+                self.hold(container_id, join.endpoint.endpoint_id, netns_fd)
+
+    async def leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
+        """Undo `join`, and an `open` without one. Idempotent. sandbox_gone: the veths disappeared with the namespace;
+        deleting them here would take 30 ms each."""
+        self._forget_opened(container_id)
+        linked = [join for join in joins if self._kernel.connects(join)]
+        if sandbox_gone:
+            self._abandon(join for join in linked if is_bridged(join))
+        if any(_must_delete(join, sandbox_gone) or join.ports or self._is_apart(join) for join in linked):
+            await self._kernel.links.call(lambda: self._leave(container_id, linked, sandbox_gone=sandbox_gone))
+        for join in linked:
+            self._let_go(container_id, join)
+
+    async def route(self, container_id: ContainerID, netns_fd: int, join: Join) -> None:
+        """Send the default routes of an existing sandbox through this endpoint. Idempotent."""
+        if self._kernel.connects(join):
+            await self._kernel.links.call(
+                lambda: self._reroute(netns_fd, replace(join, default_route=not join.second_gateway))
+            )
+
+    async def publish(self, container_id: ContainerID, join: Join) -> None:
+        if not is_bridged(join):
+            return
+        self._let_go(container_id, join)
+        self._hold(container_id, join, self._reserve(join))
+        try:
+            await self._kernel.links.call(lambda: self._publish(join))
+        except PortError:
+            await self.withdraw(container_id, join)
+            raise
+
+    async def withdraw(self, container_id: ContainerID, join: Join) -> None:
+        if is_bridged(join):
+            await self._kernel.links.call(lambda: self._kernel.firewall.withdraw(self._publications(join)))
+            self._let_go(container_id, join)
+
+    async def open_between(self, join: Join) -> None:
+        """Let this endpoint reach exactly `join.openings`, if containers of a network are isolated from each other.
+        Idempotent."""
+        if self._is_apart(join):
+            await self._kernel.links.call(lambda: self._open_between(join))
+
+    async def adopt(self, container_id: ContainerID, pid: int, joins: Sequence[Join]) -> None:
+        """After an engine restart: bind the ports of a running container again, and restore missing elements. If
+        another program has bound a port in the meantime, only DNAT serves it, and the container is not affected."""
+        linked = [join for join in joins if self._kernel.connects(join)]
+        if publications := self._publications(*linked):
+            await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
+        for join in linked:
+            if join.openings:
+                await self.open_between(join)
+            if is_bridged(join) and not self._kernel.options.filters_ipv6:
+                await self._kernel.links.call(partial(_disable_host_ipv6, join))
+            self._kernel.network_names[join.network.network_id] = join.network.name
+            self._let_go(container_id, join)
+            netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
+            self._hold(container_id, join, self._reserve(join, tolerant=True), netns_fd)
+
+    def joined_veths(self) -> set[str]:
+        """Return the names of the veths that must exist."""
+        return {veth_name(endpoint_id) for _, endpoint_id in self._held}
+
+    def let_all_go(self) -> None:
+        """Close all resources for sandboxes at the end of the driver. Containers and their DNAT continue."""
+        for container_id in list(self._opened):
+            self._forget_opened(container_id)
+        for held in self._held.values():
+            held.leave_clients_attached()
+        self._held.clear()
+
+    def _abandon(self, joins: Iterable[Join]) -> None:
+        for join in joins:
+            self._abandoned.update(dict.fromkeys(_addresses(join), veth_name(join.endpoint.endpoint_id)))
+        while len(self._abandoned) > _ABANDONED_MAX:
+            del self._abandoned[next(iter(self._abandoned))]
+
+    def _reserve(self, join: Join, *, tolerant: bool = False) -> list[Reservation]:
+        made: list[Reservation] = []
+        for port in join.ports:
+            if not is_bridged(join) or is_routed(join, port) or not port.host_port:
+                continue  # the host's port is not used
+            try:
+                reservation = hostports.reserve(port, target_of(join, port), relayed=self._is_relayed(join, port))
+            except PortError as error:
+                if tolerant:
+                    continue
+                hostports.release(made)
+                raise _explained(join, error) from error
+            if reservation is not None:
+                made.append(reservation)
+        return made
+
+    def _hold(self, container_id: ContainerID, join: Join, reservations: list[Reservation], netns_fd: int = -1) -> None:
+        self._let_go(container_id, join)
+        held = _Held(reservations, netns_fd)
+        self._held[container_id, join.endpoint.endpoint_id] = held
+        nursery = self._kernel.nursery
+        assert nursery is not None, "the driver is running"
+        for reservation in reservations:
+            if reservation.socket is not None and self._is_relayed(join, reservation.port):
+                target = (target_of(join, reservation.port), reservation.port.container_port)
+                scope = trio.CancelScope()
+                held.relays.append(scope)
+                nursery.start_soon(self._relays.run, scope, reservation.socket, target, name="port-relay")
+
+    def _publications(self, *joins: Join) -> list[Publication]:
+        return [each for join in joins for each in publications_of(join, self._kernel.options.policy)]
+
+    def _is_relayed(self, join: Join, port: PublishedPort) -> bool:
+        options = self._kernel.options
+        has_dnat = options.firewall and self._kernel.uplink is None and not options.policy.host_filters
+        return options.relays and not join.network.internal and (not has_dnat or needs_relay(join, port))
+
+    def _let_go(self, container_id: ContainerID, join: Join) -> None:
+        held = self._held.pop((container_id, join.endpoint.endpoint_id), None)
+        if held is not None:
+            held.leave_clients_attached()
+
+    def _forget_opened(self, container_id: ContainerID) -> None:
+        ready = self._opened.pop(container_id, None)
+        if ready is not None:
+            ready.close()
+
+    def _join(self, netns_fd: int, joins: Sequence[Join], ready: ReadySandbox | None) -> None:
+        """On the link thread."""
+        made: list[int] = []
+        made_inside: list[int] = []
+        inside = ready.route if ready is not None else _route_inside(netns_fd)
+        pristine = ready is not None and not ready.has_own_sysctls
+        try:
+            for join in joins:
+                _check_default_routes(netns_fd, join)
+                driver = self._kernel.link_drivers.get(join.network.driver)
+                if driver is not None:
+                    self._connect_inside(netns_fd, inside, join, driver, made_inside)
+                elif is_bridged(join):
+                    self._connect(netns_fd, inside, join, made, pristine=pristine)
+                elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
+                    _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
+            for join in joins:
+                if join.openings and self._is_apart(join):
+                    self._open_between(join)
+            self._kernel.firewall.publish(self._publications(*joins))
+        except (OSError, PortError) as error:
+            for index in made:
+                self._delete_at(index)
+            for index in made_inside:
+                transport.transact(inside, [links.delete_link_at(index)])
+            self._close_between(joins)
+            if isinstance(error, PortError):
+                raise
+            raise _join_failed(error) from error
+        finally:
+            if ready is None:
+                inside.close()
+
+    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, made: list[int], *, pristine: bool) -> None:
+        """pristine: new interfaces of the namespace have IPv6 off."""
+        route = self._kernel.route
+        try:
+            bridge = links.index_of(route, networks.bridge_name(join.network))
+        except OSError as error:
+            message = f"network {join.network.network_id} has no bridge"
+            raise PortError("join", message, fault=Fault.NOT_FOUND) from error
+        name = veth_name(join.endpoint.endpoint_id)
+        try:
+            self._make_pair(name, pair(join, netns_fd, bridge))
+            made.append(links.index_of(route, name))
+            index = links.index_of(inside, join.interface)
+            transport.transact(route, bridge_port(join))
+        except OSError as error:
+            raise _attachment_failed(join, error) from error
+        _disable_host_ipv6(join)
+        if join.has_ipv6 or not pristine:
+            _switch_ipv6(netns_fd, join)
+        transport.transact(inside, configuration(join, index))
+        _write_sysctls(netns_fd, join)
+
+    def _make_pair(self, name: str, request: bytes) -> None:
+        """A killed engine may have left a pair of this name for a container that still runs."""
+        try:
+            transport.transact(self._kernel.route, [request])
+        except transport.Refused as refused:
+            if refused.errno != errno.EEXIST:
+                raise
+        else:
+            return
+        self._delete(name)
+        transport.transact(self._kernel.route, [request])
+
+    def _connect_inside(
+        self, netns_fd: int, inside: socket.socket, join: Join, driver: LinkDriver, made: list[int]
+    ) -> None:
+        left = _link_with(inside, join.endpoint)
+        if left is not None:  # left by an engine that was killed while it connected the container
+            transport.transact(inside, [links.delete_link_at(left.index)])
+        index = driver.connect(self._kernel.route, join, netns_fd, inside)
+        made.append(index)
+        _configure(netns_fd, inside, join, index)
+
+    def _publish(self, join: Join) -> None:
+        hairpin = links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=bool(join.ports))
+        try:
+            transport.transact(self._kernel.route, [hairpin])
+            self._kernel.firewall.publish(self._publications(join))
+        except OSError as error:
+            raise _join_failed(error) from error
+
+    def _leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
+        self._kernel.firewall.withdraw(self._publications(*joins))
+        self._close_between(joins)
+        for join in joins:
+            if _must_delete(join, sandbox_gone):
+                if is_bridged(join):
+                    self._delete(veth_name(join.endpoint.endpoint_id))
+                else:
+                    self._delete_inside(container_id, join)
+
+    def _delete_inside(self, container_id: ContainerID, join: Join) -> None:
+        held = self._held.get((container_id, join.endpoint.endpoint_id))
+        if held is None or held.netns_fd < 0:
+            return
+        with _route_inside(held.netns_fd) as inside:
+            link = _link_with(inside, join.endpoint)
+            if link is not None and join.endpoint.source:
+                plugin_links.move_out(inside, link.index, join.endpoint)
+            elif link is not None and not join.network.of_plugin:
+                transport.transact(inside, [links.delete_link_at(link.index)])
+
+    def _is_apart(self, join: Join) -> bool:
+        return is_bridged(join) and self._kernel.options.firewall and not networks.icc_of(join.network)
+
+    def _open_between(self, join: Join) -> None:
+        veth = veth_name(join.endpoint.endpoint_id)
+        opened = {veth_name(opening.endpoint_id): opening.ports for opening in join.openings}
+        self._kernel.firewall.open_between(veth, opened)
+        try:
+            transport.transact(self._kernel.route, [links.set_bridge_port(veth, isolated=False)])
+        except OSError as error:
+            if error.errno != errno.ENODEV:  # its container is starting or ending
+                raise _join_failed(error) from error
+
+    def _close_between(self, joins: Sequence[Join]) -> None:
+        for join in joins:
+            if self._is_apart(join):
+                self._kernel.firewall.close_between(veth_name(join.endpoint.endpoint_id))
+
+    def _reroute(self, netns_fd: int, join: Join) -> None:
+        endpoint = join.endpoint
+        with _route_inside(netns_fd) as inside:
+            link = _link_with(inside, endpoint)
+            if link is None:
+                raise PortError("route", f"{endpoint.endpoint_id} is not in the sandbox", fault=Fault.NOT_FOUND)
+            try:
+                _check_default_routes(netns_fd, join)
+                transport.transact(inside, default_routes(join, link.index))
+            except OSError as error:
+                raise _join_failed(error) from error
+
+    def _delete(self, name: str) -> None:
+        try:
+            self._kernel.deletions.delete(name)
+        except OSError as error:
+            raise _join_failed(error) from error
+
+    def _delete_at(self, index: int) -> None:
+        try:
+            self._kernel.deletions.delete_at(index)
+        except OSError as error:
+            raise _join_failed(error) from error
+
+
+def _must_delete(join: Join, sandbox_gone: bool) -> bool:
+    """Whether a link that leaves is deleted, instead of disappearing with its namespace.
+
+    Sockets that are closing may keep a namespace for minutes, and its link would take the packets of the next container
+    with that address. On a local bridge, the link is deleted only when that happens, because it is rare.
+    """
+    return not sandbox_gone or not is_bridged(join) or join.network.driver == OVERLAY.name or bool(join.endpoint.source)
+
+
+def _addresses(join: Join) -> list[tuple[str, str]]:
+    endpoint = join.endpoint
+    return [(endpoint.network_id, address) for address in (endpoint.ipv4_address, endpoint.ipv6_address) if address]
+
+
+def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
+    _switch_ipv6(netns_fd, join)
+    transport.transact(inside, [identity(join, index), *configuration(join, index)])
+    _write_sysctls(netns_fd, join)
+
+
+def _check_default_routes(netns_fd: int, join: Join) -> None:
+    """Raises PortError, see `Join.replaces`."""
+    if join.replaces is None:
+        return
+    for destination, hop in join.default_routes:
+        with _route_inside(netns_fd) as inside:
+            if not {hop, *join.replaces}.issuperset(links.default_hops(inside, destination)):
+                raise PortError("join", "failed to set gateway: file exists", errno=errno.EEXIST)
+
+
+def _interfaces(pid: int) -> set[str]:
+    with open(f"/proc/{pid}/net/dev") as table:
+        return {line.partition(":")[0].strip() for line in table}
+
+
+def _link_with(inside: socket.socket, endpoint: Endpoint) -> links.Link | None:
+    """Find the interface of an endpoint by its address, because the names have gaps after networks were
+    disconnected."""
+    if endpoint.source:
+        return next((link for link in links.all_links(inside) if link.alias == endpoint.endpoint_id), None)
+    wanted = {endpoint.ipv4_address, endpoint.ipv6_address} - {""}
+    for link in links.all_links(inside):
+        if wanted & {address for address, _ in links.addresses_of(inside, link.index)}:
+            return link
+    return None
+
+
+def _route_inside(netns_fd: int) -> socket.socket:
+    """Return a routing socket in the namespace. Call it on the link thread."""
+    home = namespaces.open_current()
+    try:
+        with namespaces.entered(netns_fd, home):
+            return transport.open_socket(transport.ROUTE)
+    finally:
+        os.close(home)
+
+
+def _disable_host_ipv6(join: Join) -> None:
+    """Turn IPv6 off on the host's end of a veth.
+
+    Without the rule for `ruleset.PAST_THE_BRIDGE`, the host would accept router advertisements there. And an address
+    and a route for each container would slow down every listing of the host's addresses and routes.
+    """
+    # The setting is absent without IPv6, and /proc/sys may be read-only.
+    with contextlib.suppress(OSError):
+        namespaces.write_sysctls({f"net.ipv6.conf.{veth_name(join.endpoint.endpoint_id)}.disable_ipv6": "1"})
+
+
+def _switch_ipv6(netns_fd: int, join: Join) -> None:
+    """Turn IPv6 on or off for an endpoint's interface, whatever default the container has asked for."""
+    home = namespaces.open_current()
+    try:
+        with namespaces.entered(netns_fd, home):
+            name = f"net.ipv6.conf.{join.interface.replace('.', '/')}.disable_ipv6"
+            namespaces.write_sysctls({name: "0" if join.has_ipv6 else "1"})
+    except FileNotFoundError:  # The kernel has no IPv6, or the MTU is below 1280.
+        if join.has_ipv6:
+            raise
+    finally:
+        os.close(home)
+
+
+def _write_sysctls(netns_fd: int, join: Join) -> None:
+    """Write the sysctls that a user set for this endpoint's interface."""
+    if not join.sysctls:
+        return
+    home = namespaces.open_current()
+    try:
+        with namespaces.entered(netns_fd, home):
+            namespaces.write_sysctls(endpoint_options.of_interface(join.sysctls, join.interface))
+    except OSError as error:
+        raise _sysctl_failed(error) from error
+    finally:
+        os.close(home)
+
+
+def _explained(join: Join, error: PortError) -> PortError:
+    """Add the endpoint's name to the message, as in Docker."""
+    if not join.endpoint_name:
+        return error
+    prefix = f"driver failed programming external connectivity on endpoint {join.endpoint_name}"
+    return PortError(
+        error.operation,
+        f"{prefix} ({join.endpoint.endpoint_id}): {error.message}",
+        fault=error.fault,
+        errno=error.errno,
+        retriable=error.retriable,
+    )
+
+
+def _join_failed(error: OSError) -> PortError:
+    reason = os.strerror(error.errno).lower() if error.errno else str(error)
+    return PortError("join", f"failed to set up container networking: {reason}", errno=error.errno or 0)
+
+
+def _attachment_failed(join: Join, error: OSError) -> PortError:
+    """A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL."""
+    number = error.errno or 0
+    veth, bridge = veth_name(join.endpoint.endpoint_id), networks.bridge_name(join.network)
+    words = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
+    if number == errno.EOPNOTSUPP:
+        words = "this kernel has no veth interfaces: load them with `modprobe veth`"
+    elif number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside. The words are moby's.
+        words = f'error renaming interface "{veth}" to "{join.interface}": file exists'
+    return PortError("join", f"failed to set up container networking: {words}", errno=number)
+
+
+def _not_running(error: OSError | PortError) -> PortError:
+    return PortError("network", "the container is not running", errno=error.errno or 0)
+
+
+def _sysctl_failed(error: OSError) -> PortError:
+    """Use runc's message, because in moby runc writes net.*."""
+    reason = os.strerror(error.errno).lower() if error.errno else str(error)
+    return PortError(
+        "open", f"open {error.filename or 'network namespace'}: {reason}", fault=Fault.INVALID, errno=error.errno or 0
+    )

@@ -1,0 +1,532 @@
+"""Port BuildTrees: stores what the steps of builds write.
+
+Owns `<data-root>/builds`. Each part has a directory, with its files in `diff` and, until the part is sealed, the
+overlay's `work`. A part is the upper directory of an overlay, so a result need not be copied. Workers process the files
+(tasks/building.py). An image's layer borrows the directory of its part (lent_snapshots.py).
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import hashlib
+import io
+import json
+import os
+import stat
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import trio
+
+from engine.aggregates.values.ids import ChainID, DiffID, Digest
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS
+from engine.aggregates.values.image.layers import chain_id as chain_id_of
+from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, SecretDirectory, Tree
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
+from engine.drivers.linux.sandbox.launcher import PIPE
+from engine.drivers.linux.sandbox.trees import Bind, Overlay
+from engine.drivers.linux.storage.builder.durability import names_in, recover_parts, settle_parts
+from engine.drivers.linux.storage.builder.lent_snapshots import discard_part, lend
+from engine.drivers.linux.storage.builder.preloaded_files import PATHS_MAX, PreloadedFiles
+from engine.drivers.linux.storage.builder.secret_directory import open_secret_directory
+from engine.drivers.linux.storage.container.rootfs import make_init_layer
+from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
+from engine.drivers.linux.storage.image.incoming import exchange, feed, save
+from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id
+from engine.drivers.linux.storage.image.trees import LAYER_ROOT_MODE
+from engine.drivers.linux.storage.inode_placement import Spreading
+from engine.drivers.linux.storage.measuring import tree_sizes
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.slots import Slots
+from engine.drivers.linux.storage.workers import Workers, new_output_file
+from engine.errors import Fault, PortError
+from engine.llb import operations
+from engine.llb.keys import Selection
+from engine.rpc.messages import decode, to_value
+from engine.rpc.proto import llb_pb2
+
+_LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "exact-size"
+
+
+class LinuxBuildTrees:
+    """See engine/drivers/interfaces/build_trees.py."""
+
+    def __init__(
+        self,
+        places: Places,
+        layers: LinuxLayerStore,
+        workers: Workers,
+        limiter: trio.CapacityLimiter,
+        spreading: Spreading,
+        *,
+        whole: bool,
+    ) -> None:
+        """whole: layers are stored as complete trees (vfs), which cannot be used in an overlay."""
+        self._places = places
+        self._layers = layers
+        self._workers = workers
+        self._limiter = limiter
+        self._spreading = spreading
+        self._whole = whole
+        self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
+        """Limits the workers: a graph may have thousands of vertices that are ready."""
+        self._unlisted: set[str] = set()
+        """Parts that will never be a step's."""
+        self._preloaded = PreloadedFiles()
+
+    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
+        lowers = self.directories(below)
+        with as_port_error("begin step"):
+            init_layer = make_init_layer(self._places, dockerenv=dockerenv)
+            directory = self._make(part, lowers)
+        return RootFilesystem(
+            lowers=lowers if bare and lowers else (*lowers, init_layer),
+            upper=f"{directory}/diff",
+            work=f"{directory}/work",
+            volatile=True,
+        )
+
+    async def seal(
+        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    ) -> None:
+        with as_port_error("seal step"):
+            directory = self._places.built(part)
+            if stubs:
+                trees = {"upper": _files_of(directory), "below": self._overlay(below)}
+                await self._run("remove_stubs", {**trees, "paths": stubs, "with_parents": with_parents})
+            self._places.discard(f"{directory}/work")
+
+    async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
+        directory = self._cache(name)
+        if not os.path.isdir(directory):
+            await self._make_cache(name, directory, tree, selector)
+        with as_port_error("use cache mount"):
+            # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
+            if stat.S_IFMT(os.lstat(f"{directory}/diff/cache").st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
+                self._places.discard(directory)
+                raise PortError("build", f"the source of the cache mount {name} is no directory", fault=Fault.INVALID)
+            os.utime(directory)
+        return f"{directory}/diff/cache"
+
+    async def cache_mounts(self) -> tuple[CacheMount, ...]:
+        places = {name: f"{self._places.cache_mounts}/{name}" for name in sorted(names_in(self._places.cache_mounts))}
+        sizes = await tree_sizes(self._workers, {name: f"{place}/diff" for name, place in places.items()})
+        found = []
+        for mount_id, place in places.items():
+            with contextlib.suppress(FileNotFoundError):  # it is discarded just now.
+                found.append(
+                    CacheMount(
+                        id=mount_id,
+                        name=await trio.Path(f"{place}/{_NAME}").read_text(),
+                        created_at=os.stat(f"{place}/{_NAME}").st_mtime_ns,
+                        used_at=os.stat(place).st_mtime_ns,
+                        size=sizes.get(mount_id, 0),
+                    )
+                )
+        return tuple(found)
+
+    async def discard_cache(self, name: str) -> bool:
+        directory = self._cache(name)
+        there = os.path.isdir(directory)
+        with as_port_error("discard cache mount"):
+            self._places.discard(directory)
+        return there
+
+    def _cache(self, name: str) -> str:
+        return f"{self._places.cache_mounts}/{hashlib.sha256(name.encode()).hexdigest()}"
+
+    async def disk(self) -> Disk:
+        with as_port_error("statfs"):
+            found = os.statvfs(self._places.data_root)
+        return Disk(
+            total=found.f_blocks * found.f_frsize,
+            free=found.f_bavail * found.f_frsize,
+            is_out_of_inodes=found.f_files > 0 and found.f_ffree == 0,
+        )
+
+    async def _make_cache(self, name: str, directory: str, tree: Tree, selector: str) -> None:
+        """Two may want the same at once: the first to be ready is taken."""
+        making = hashlib.sha256(os.urandom(32)).hexdigest()
+        action = operations.FileAction(
+            input=-1, mkdir=operations.MakeDirectory(path="/cache", mode=0o755, timestamp=-1)
+        )
+        if tree:
+            everything = operations.Copy(
+                src=selector or "/", dest="/cache", mode=-1, timestamp=-1, create_dest=True, follow_symlink=True
+            )
+            action = operations.FileAction(input=-1, copy=everything)
+        self._unlisted.add(making)
+        try:
+            await self.edit(making, (), [action], [tree])
+            await self._place_cache(making, name, directory)
+        finally:
+            self._unlisted.discard(making)
+
+    async def _place_cache(self, making: Part, name: str, directory: str) -> None:
+        with as_port_error("make cache mount"):
+            await trio.Path(f"{self._places.built(making)}/{_NAME}").write_text(name)
+            os.makedirs(self._places.cache_mounts, DIRECTORY_MODE, exist_ok=True)
+            try:
+                os.rename(self._places.built(making), directory)
+            except OSError as error:
+                if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
+                    raise
+                self._places.discard(self._places.built(making))
+
+    def secret_directory(self) -> contextlib.AbstractContextManager[SecretDirectory]:
+        return open_secret_directory()
+
+    async def edit(
+        self, part: Part, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
+    ) -> None:
+        lowers = self.directories(below)
+        async with self._making(part, lowers) as directory:
+            given = {
+                # Volatile, because an unfinished tree is not used again after a power failure.
+                "target": Overlay(lowers, f"{directory}/diff", f"{directory}/work", volatile=True),
+                "upper": _files_of(directory) if lowers else None,
+                "sources": [self._overlay(source) for source in sources],
+                "actions": [_described(action) for action in actions],
+            }
+            await self._run("edit_tree", given)
+
+    async def receive(
+        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+    ) -> None:
+        async with self._making(part, ()) as directory:
+            fields = {"directory": _files_of(directory), "preload": preload[:PATHS_MAX]}
+            contents = await feed(self._workers, "receive_tree", fields, archive, progress)
+        self._preloaded.add(part, contents)
+
+    async def synchronize(
+        self,
+        part: Part,
+        previous: Part | None,
+        peer: Peer,
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
+    ) -> Received:
+        before = self._places.built(previous) if previous else ""
+        if before and not os.path.isdir(f"{before}/diff"):
+            before = ""
+        async with self._making(part, ()) as directory:
+            with as_port_error("receive files"):
+                listing = new_output_file(f"{directory}/{_RECEIVED}")
+            fields = {
+                "directory": _files_of(directory),
+                "listing": listing,
+                "previous": "",
+                "previous_listing": "",
+                "preload": preload[:PATHS_MAX],
+            }
+            if before:  # Unchanged files become hard links.
+                fields["directory"] = Bind(f"{directory}/diff", writable=True, shared_parent=self._places.builds)
+                fields["previous"] = Bind(f"{before}/diff", writable=True, shared_parent=self._places.builds)
+                fields["previous_listing"] = Bind(f"{before}/{_RECEIVED}")
+            outcome = await exchange(self._workers, "receive_files", fields, peer, progress)
+            with as_port_error("receive files"):
+                if (
+                    before and outcome["unchanged"] and os.path.getsize(listing.source)
+                ):  # only times of directories differ
+                    os.replace(listing.source, f"{before}/{_RECEIVED}")
+        if outcome["unchanged"]:
+            await self.discard(part)
+        else:
+            self._preloaded.add(part, outcome["contents"])
+        return Received(
+            is_new=not outcome["unchanged"],
+            size=outcome["size"],
+            changed=outcome["changed"],
+            names=tuple(outcome["names"]),
+        )
+
+    async def send(self, tree: Tree, peer: Peer) -> None:
+        await exchange(self._workers, "send_files", {"tree": self._overlay(tree)}, peer)
+
+    async def archive(self, tree: Tree) -> AsyncGenerator[bytes, None]:
+        async with self._workers.start("archive_tree", {"tree": self._overlay(tree)}, stdout=PIPE) as worker:
+            output = worker.stdout
+            assert output is not None, "it was asked for"
+            while chunk := await output.receive_some(1 << 20):
+                yield bytes(chunk)
+            await worker.outcome()
+
+    async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
+        async with self._making(part, ()) as directory:
+            with as_port_error("save file"):
+                _write_note(f"{directory}/{_RECEIVED}", b"")
+                return await save(f"{directory}/diff", file, chunks)
+
+    @contextlib.asynccontextmanager
+    async def filling(self, part: Part) -> AsyncIterator[str]:
+        async with self._making(part, ()) as directory:
+            yield f"{directory}/diff"
+
+    async def write(self, part: Part, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0) -> None:
+        async with self._making(part, ()) as directory:
+            with as_port_error("write files"):
+                await trio.to_thread.run_sync(
+                    _write_files, f"{directory}/diff", files, mode, mtime_ns, limiter=self._limiter
+                )
+
+    async def digests(self, tree: Tree, selections: Sequence[Selection]) -> tuple[str, ...]:
+        if not selections:
+            return ()
+        noted = len(tree) == 1 and os.path.exists(f"{next(self._paths(tree))[: -len('/diff')]}/{_RECEIVED}")
+        fields = {"tree": self._overlay(tree), "noted": noted, "selections": msgspec.to_builtins(selections)}
+        return tuple(await self._run("digest_tree", fields))
+
+    async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
+        preloaded = self._preloaded.read(tree, paths, offset, length)
+        if preloaded is not None:
+            return preloaded
+        fields = {"tree": self._overlay(tree), "paths": list(paths), "offset": offset, "length": length}
+        contents = await self._run("read_tree", fields)
+        return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
+
+    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+        """The layer borrows the part's directory. It is unpacked from the blob instead if another layer has done so, or
+        unless the part is exactly what the blob says: other images with the same digest get this layer too."""
+        chain_id = chain_id_of(parent, imported.diff_id)
+        known = await self._layers.lookup(chain_id)
+        if known is not None:
+            return known
+        with as_port_error("store layer"):
+            directory = self._places.new_temporary("layer")
+            size = b""
+            with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
+                size = _read_note(f"{self._places.built(part)}/{_SIZE}")
+        try:
+            with as_port_error("store layer"):
+                below = self._layers.lowers((parent,) if parent else ())
+                is_exact = size.isdigit() and _root_of(self.directories((part,))) == _root_of(below)
+                is_lent = is_exact and lend(self._places, part, chain_id, directory)
+            if not is_lent:
+                return await self._layers.unpack(
+                    imported.blob.digest, imported.blob.media_type, imported.diff_id, parent
+                )
+            meta = LayerMeta(
+                chain_id=chain_id, diff_id=imported.diff_id, parent=parent, size=int(size), entries=0,
+                blob=imported.blob.digest, media_type=imported.blob.media_type, boot=boot_id(),
+            )  # fmt: skip
+            return await self._layers.install(directory, meta)
+        finally:
+            self._places.discard(directory)
+
+    async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
+        given = {"tree": self._overlay(tree), "path": path, "inside": inside, "pattern": pattern}
+        encoded = await self._run("list_entries", given)
+        entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
+        return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
+
+    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+        given = {"tree": self._overlay(tree), "statements": msgspec.to_builtins(statements)}
+        async with self._making(part, ()) as directory:
+            await self._run("attest_tree", {**given, "directory": _files_of(directory)})
+
+    async def common_file(self, first: Tree, second: Tree) -> str:
+        return str(await self._run("common_file", {"trees": [self._overlay(first), self._overlay(second)]}))
+
+    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
+        layers = [Bind(self.directories((part,))[0]) for part in parts]
+        verdicts = await self._run("find_opaque", {"layers": layers})
+        return frozenset(part for part, is_opaque in zip(parts, verdicts, strict=True) if is_opaque)
+
+    async def archive_time(self, part: Part) -> int:
+        return int(await self._run("newest_in_archive", {"directory": self._overlay((part,))}))
+
+    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
+        merged = self._overlay(upper)
+        layers = [Bind(path) for path in self.directories(lower)]
+        async with self._making(part, merged.lowers) as directory:
+            await self._run("subtract_tree", {"lower": layers, "upper": merged, "directory": _files_of(directory)})
+
+    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
+        """Unpacks the blob a second time, because only parts lend their files."""
+        lowers = self.directories((layer,))
+        async with self._making(part, lowers) as directory, self._tasks:
+            with as_port_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
+                await self._layers.trees.unpack(blob.fileno(), directory)
+                await self._layers.trees.inherit_directories(directory, lowers)
+                _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
+
+    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
+        """The blob is recorded beside the part."""
+        layers = {part: layer for part in parts if (layer := await self._existing_blob(part, claim, latest_s))}
+        if unpacked := [part for part in parts if part not in layers]:
+            layers |= await self._write_blobs(unpacked, claim, latest_s)
+        return [layers[part] for part in parts]
+
+    async def _existing_blob(self, part: Part, claim: Claim, latest_s: int | None) -> ImportedLayer | None:
+        try:
+            layer = msgspec.json.decode(_read_note(self._blob_note(part, latest_s)), type=ImportedLayer)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+        await claim([layer.blob.digest])
+        return layer if os.path.exists(self._places.blob(layer.blob.digest)) else None
+
+    async def _write_blobs(
+        self, parts: Sequence[Part], claim: Claim, latest_s: int | None
+    ) -> dict[Part, ImportedLayer]:
+        with as_port_error("pack layer"), contextlib.ExitStack() as cleanup:
+            paths = [self._places.new_temporary("diff") for _ in parts]
+            requests = []
+            for part, path in zip(parts, paths, strict=True):
+                cleanup.callback(self._places.discard, path)
+                upper = Bind(f"{self._places.built(part)}/diff")
+                requests.append(
+                    {"upper": upper, "lowers": [], "destination": new_output_file(path), "latest_s": latest_s}
+                )
+            archives = await self._run("diff_archives", {"layers": requests})
+            digests = [Digest(archive["digest"]) for archive in archives]
+            await claim(digests)
+            for path, digest in zip(paths, digests, strict=True):
+                await trio.to_thread.run_sync(adopt, self._places, path, digest, limiter=self._limiter)
+        return {part: self._record_blob(part, archive, latest_s) for part, archive in zip(parts, archives, strict=True)}
+
+    def _record_blob(self, part: Part, archive: Mapping[str, Any], latest_s: int | None) -> ImportedLayer:
+        """Write the result of `diff_archive` beside a part."""
+        blob = Descriptor(media_type=LAYER_TAR, digest=archive["digest"], size=archive["size"])
+        layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
+        with as_port_error("store layer"):
+            if archive["exact"]:
+                _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % archive["content"])
+            _write_note(self._blob_note(part, latest_s), msgspec.json.encode(layer))
+        return layer
+
+    def _blob_note(self, part: Part, latest_s: int | None) -> str:
+        suffix = "" if latest_s is None else f".{latest_s}"
+        return f"{self._places.built(part)}/{_LAYER}{suffix}"
+
+    async def has(self, tree: Tree) -> bool:
+        return all(os.path.isdir(path) for path in self._paths(tree))
+
+    async def discard(self, part: Part) -> None:
+        self._preloaded.remove(part)
+        with as_port_error("discard step"):
+            discard_part(self._places, part)
+
+    async def parts(self) -> tuple[Part, ...]:
+        with as_port_error("list steps"):
+            names = names_in(self._places.builds)
+        return tuple(sorted(name for name in names if len(name) == 64 and name not in self._unlisted))
+
+    async def usages(self, parts: Sequence[Part]) -> Mapping[Part, int]:
+        return await tree_sizes(self._workers, {part: f"{self._places.built(part)}/diff" for part in parts})
+
+    async def recover(self) -> tuple[Part, ...]:
+        with as_port_error("recover builds"):
+            await trio.to_thread.run_sync(recover_parts, self._places, limiter=self._limiter)
+        return await self.parts()
+
+    async def settle(self) -> None:
+        """Flush the file system once and record all parts that were sealed before as synced. Idempotent."""
+        with as_port_error("sync builds"):
+            await trio.to_thread.run_sync(settle_parts, self._places, limiter=self._limiter)
+
+    # -- parts ---------------------------------------------------------------------------------------------------------
+
+    def _make(self, part: Part, lowers: Sequence[str]) -> str:
+        """Create the part's directory. Its root takes the attributes of the root below, because the overlay shows those
+        of the upper directory."""
+        directory = self._places.built(part)
+        os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
+        self._spreading.make(directory, DIRECTORY_MODE)
+        os.mkdir(f"{directory}/work", 0o700)
+        os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
+        mode, uid, gid = _root_of(lowers)
+        os.chmod(f"{directory}/diff", mode)
+        if lowers:
+            os.chown(f"{directory}/diff", uid, gid)
+        return directory
+
+    @contextlib.asynccontextmanager
+    async def _making(self, part: Part, lowers: Sequence[str]) -> AsyncIterator[str]:
+        """Yield a part's new directory. Seals it at the end of the block, or deletes it after an error."""
+        with as_port_error("make step"):
+            directory = self._make(part, lowers)
+        try:
+            yield directory
+            await self.seal(part)
+        except BaseException:
+            self._places.discard(directory)
+            raise
+
+    def directories(self, tree: Tree) -> tuple[str, ...]:
+        """Return the directories of a tree, topmost first. Raises PortError for a missing one, or too many."""
+        if self._whole:
+            words = "building images needs the storage driver overlay2: not supported with vfs"
+            raise PortError("build", words, fault=Fault.NOT_IMPLEMENTED)
+        directories: dict[int, str] = {}  # by inode: a part and its layer count once, as the upper of them
+        for part, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
+            try:
+                directories.setdefault(os.stat(path).st_ino, path)
+            except OSError as error:
+                raise PortError("build", f"layer {part} is not there any more", fault=Fault.NOT_FOUND) from error
+        if len(directories) > LAYERS_MAX:
+            raise PortError("build", TOO_MANY_LAYERS, fault=Fault.INVALID)
+        return tuple(directories.values())
+
+    def _paths(self, tree: Tree) -> Iterator[str]:
+        for part in tree:
+            layer = self._places.layer(ChainID(part)) if part.startswith("sha256:") else self._places.built(part)
+            yield f"{layer}/diff"
+
+    # -- workers -------------------------------------------------------------------------------------------------------
+
+    def _overlay(self, tree: Tree) -> Overlay:
+        return Overlay(self.directories(tree))
+
+    async def _run(self, task: str, fields: Mapping[str, object]) -> Any:
+        async with self._tasks:
+            return await self._workers.run(task, fields)
+
+
+def _files_of(directory: str) -> Bind:
+    """Return the files in a part's directory, for a task that writes them."""
+    return Bind(f"{directory}/diff", writable=True)
+
+
+def _root_of(lowers: Sequence[str]) -> tuple[int, int, int]:
+    """Return permissions, uid and gid of a tree's root, which no blob contains."""
+    if not lowers:
+        return LAYER_ROOT_MODE, 0, 0
+    found = os.stat(lowers[0])
+    return stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid
+
+
+def _described(action: operations.FileAction) -> dict[str, Any]:
+    """Convert an action for the worker: the fields of its kind, with the kind's name and its source."""
+    for kind in ("copy", "mkfile", "mkdir", "rm", "symlink"):
+        one = getattr(action, kind)
+        if one is not None:
+            return {**json.loads(msgspec.json.encode(one)), "kind": kind, "source": action.secondary_input}
+    raise AssertionError("the graph was checked: an action is of one kind")
+
+
+def _write_files(directory: str, files: Mapping[str, bytes], mode: int, mtime_ns: int) -> None:
+    for name, body in files.items():
+        if "/" in name or name in ("", ".", ".."):
+            raise PortError("write files", f"invalid file name {name!r}", fault=Fault.INVALID)
+        path = f"{directory}/{name}"
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+            file.write(body)
+            os.fchmod(file.fileno(), mode)
+        os.utime(path, ns=(mtime_ns, mtime_ns))
+
+
+def _read_note(path: str) -> bytes:
+    """Notes have a few bytes and are not synced, so a thread would take longer than the call."""
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _write_note(path: str, body: bytes) -> None:
+    with open(path, "wb") as file:
+        file.write(body)

@@ -1,0 +1,1 @@
+"""The files of containers: their read-write layers, and `docker cp`."""

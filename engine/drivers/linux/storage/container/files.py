@@ -1,0 +1,120 @@
+"""Port Files: files inside a container, accessed by workers that enter its tree (tasks/container_files.py).
+
+Owns the engine's side: streaming between a worker's pipes and the caller, with back-pressure in both directions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import AsyncGenerator, AsyncIterator
+
+from engine.aggregates.values.container.id_map import IdMap
+from engine.drivers.interfaces.runtime import ConfirmPid
+from engine.drivers.interfaces.storage import FilesMount, FilesRoot, PathStat
+from engine.drivers.linux.sandbox.launcher import PIPE, checked
+from engine.drivers.linux.sandbox.trees import Bind, OpenFile, Overlay, encode_id_map
+from engine.drivers.linux.storage.workers import Workers
+from engine.errors import Fault, PortError
+
+_CHUNK = 256 << 10
+
+
+class LinuxFiles:
+    """See engine/drivers/interfaces/storage.py, Files.
+
+    Args:
+        confirm_pid: None if the caller itself keeps pids from being used again, as the parent of the processes.
+    """
+
+    def __init__(self, workers: Workers, id_map: IdMap | None = None, confirm_pid: ConfirmPid | None = None) -> None:
+        self._workers = workers
+        self._id_map = id_map
+        self._confirm_pid = confirm_pid
+
+    async def stat(self, root: FilesRoot, path: str) -> PathStat:
+        async with self._tree(root, writable=False) as tree:
+            return checked(await self._workers.run("stat", {**tree, "path": path}), PathStat)
+
+    def archive(self, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
+        return self._stream("archive", root, path)
+
+    def export(self, root: FilesRoot) -> AsyncGenerator[bytes, None]:
+        return self._stream("export", root, "/")
+
+    async def extract(
+        self,
+        root: FilesRoot,
+        path: str,
+        archive: AsyncIterator[bytes],
+        *,
+        no_overwrite_dir_non_dir: bool,
+        copy_uid_gid: bool,
+    ) -> None:
+        options = {"keep_directories": no_overwrite_dir_non_dir, "copy_uid_gid": copy_uid_gid, "user": root.user}
+        async with self._tree(root, writable=True) as tree:
+            async with self._workers.start("extract", {**tree, **options, "path": path}, stdin=PIPE) as worker:
+                await worker.ready()
+                await worker.feed(archive)
+                await worker.outcome()
+
+    async def _stream(self, task: str, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
+        async with self._tree(root, writable=False) as tree:
+            async with self._workers.start(task, {**tree, "path": path}, stdout=PIPE) as worker:
+                await worker.ready()
+                assert worker.stdout is not None, "PIPE was requested"
+                while chunk := await worker.stdout.receive_some(_CHUNK):
+                    yield bytes(chunk)
+                await worker.outcome()
+
+    @contextlib.asynccontextmanager
+    async def _tree(self, root: FilesRoot, *, writable: bool) -> AsyncIterator[dict[str, object]]:
+        """Yield the `FilesFields` (tasks/fields.py) of a container's tree."""
+        with contextlib.ExitStack() as stack:
+            process = await self._open_process(root, stack)
+            if root.pid and process is None:
+                raise PortError("copy", "container is not running", fault=Fault.CONFLICT)
+            yield {
+                "container": root.called or root.container_id,
+                "process": process,
+                "with_mounts": bool(root.pid),
+                "root": _overlay(root, writable=writable),
+                "mounts": [(self._source(root, mount), mount.destination, mount.rw) for mount in root.mounts],
+                "working_directory": root.working_directory,
+                "readonly": root.readonly,
+                "writable": writable,
+                "withheld": root.withheld,
+            }
+
+    async def _open_process(self, root: FilesRoot, stack: contextlib.ExitStack) -> OpenFile | None:
+        """Return /proc/PID of a running container, which keeps referring to that process; None if it has ended."""
+        pid = root.pid or root.running  # The first is set only if the container's mounts are wanted too.
+        if not pid:
+            return None
+        try:
+            fd = os.open(f"/proc/{pid}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            stack.callback(os.close, fd)
+            if self._confirm_pid is not None:
+                await self._confirm_pid(root.container_id, pid)
+        except (OSError, PortError) as error:
+            if error.errno not in (errno.ENOENT, errno.ESRCH):
+                raise
+            return None
+        return OpenFile(fd)
+
+    def _source(self, root: FilesRoot, mount: FilesMount) -> Bind | Overlay:
+        """The kernel protects what is read-only for the container, because a link in an archive may lead there."""
+        if mount.lowers:
+            return Overlay(mount.lowers, subpath=mount.subpath)
+        id_map = encode_id_map(self._id_map if root.remapped else None)
+        return Bind(mount.source, writable=mount.rw, subpath=mount.subpath, optional=mount.optional, id_map=id_map)
+
+
+def _overlay(root: FilesRoot, *, writable: bool) -> Overlay:
+    """To read without mounts, a read-only overlay that includes the upper layer is enough: it changes nothing, and also
+    works while the container runs. Mounts may need new mount points in the read-write layer, as at a start."""
+    rootfs = root.rootfs
+    if writable or root.mounts or root.working_directory:
+        return Overlay(rootfs.lowers, rootfs.upper, rootfs.work)
+    return Overlay((rootfs.upper, *rootfs.lowers))

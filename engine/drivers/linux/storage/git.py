@@ -1,0 +1,99 @@
+"""Port Repositories: runs git in the sandbox (storage/tasks/git.py).
+
+git and ssh have the network and no capability. Of the host, they see its programs and the settings for names and
+certificates, read-only.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+import shutil
+import socket
+from pathlib import Path
+from urllib.parse import unquote, urlsplit, urlunsplit
+
+import msgspec
+
+from engine.drivers.interfaces.repositories import Checkout, Commit, Repository
+from engine.drivers.linux.sandbox.launcher import Launcher, Task, checked
+from engine.drivers.linux.sandbox.policy import FILE_CALLS, PROGRAM_CALLS, TREE_CALLS, Policy
+from engine.drivers.linux.sandbox.trees import Bind, OpenFile
+from engine.errors import Fault, PortError
+
+POLICY = Policy(
+    syscalls=FILE_CALLS | TREE_CALLS | PROGRAM_CALLS,
+    may_fork=True,
+    socket_families=(socket.AF_INET, socket.AF_INET6),
+    processes=256,
+)
+_WITH_AGENT = msgspec.structs.replace(POLICY, socket_families=(*POLICY.socket_families, socket.AF_UNIX))
+_FUNCTION = "engine.drivers.linux.storage.tasks.git:check_out"
+_PROXIES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
+_PROGRAM_DIRECTORIES = ("/bin", "/lib", "/lib64", "/nix/store", "/usr")
+_BESIDE_PROGRAMS = ("lib", "libexec", "share/git-core", "ssl/cacert.pem", "ssl/certs")
+"""In the prefix of a program that is installed elsewhere. In ~/.local, `share` has all of a user's data."""
+_SETTINGS = """
+    /etc/alternatives /etc/ca-certificates /etc/crypto-policies /etc/gai.conf /etc/gnutls /etc/host.conf /etc/hosts
+    /etc/ld.so.cache /etc/nsswitch.conf /etc/passwd /etc/pki/ca-trust /etc/pki/tls/cert.pem /etc/pki/tls/certs
+    /etc/pki/tls/openssl.cnf /etc/resolv.conf /etc/services /etc/ssl/cert.pem /etc/ssl/certs /etc/ssl/openssl.cnf
+    /var/lib/ca-certificates
+""".split()
+"""Never a directory with private keys. ssh refuses to run for a user that is not in /etc/passwd."""
+
+
+class LinuxRepositories:
+    """See engine/drivers/interfaces/repositories.py."""
+
+    def __init__(self, launcher: Launcher) -> None:
+        self._launcher = launcher
+
+    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
+        url, credentials = _without_credentials(repository.url)
+        variables = ("PATH", *_PROXIES, *map(str.upper, _PROXIES))
+        with contextlib.ExitStack() as stack:
+            agent = None
+            if repository.agent:
+                agent = OpenFile(os.open(repository.agent, os.O_PATH | os.O_CLOEXEC))
+                stack.callback(os.close, agent.fd)
+            fields = {
+                **msgspec.structs.asdict(wanted),
+                "directory": Bind(directory, writable=True),
+                "url": url,
+                "authorization": repository.authorization or credentials,
+                "agent": agent,
+                "environment": {name: os.environ[name] for name in variables if name in os.environ},
+            }
+            task = Task(_FUNCTION, _WITH_AGENT if agent else POLICY)
+            return checked(await self._launcher.run(task, fields, trees=_host_trees()), Commit)
+
+
+def _host_trees() -> list[Bind]:
+    """Return what git and ssh need of the host. Raises PortError if there is no git."""
+    git, ssh = shutil.which("git"), shutil.which("ssh")
+    if git is None:
+        raise PortError("git", "git is not installed on this host", fault=Fault.NOT_IMPLEMENTED)
+    programs = set(_PROGRAM_DIRECTORIES)
+    for program in filter(None, (git, ssh)):
+        for path in (Path(program), Path(program).resolve()):
+            if not any(map(path.is_relative_to, _PROGRAM_DIRECTORIES)):  # It has a prefix of its own.
+                programs.add(str(path.parent))
+                programs.update(str(path.parent.parent / name) for name in _BESIDE_PROGRAMS)
+    return [
+        *(Bind(path, target=path, optional=True, executable=True) for path in sorted(programs)),
+        *(Bind(path, target=path, optional=True) for path in _SETTINGS),
+        Bind("/dev/null", target="/dev/null", is_device=True, writable=True),
+        Bind("/dev/urandom", target="/dev/urandom", is_device=True),
+    ]
+
+
+def _without_credentials(url: str) -> tuple[str, str]:
+    """Return (the URL without credentials, a header's value). With credentials in the URL, other users would see them
+    in the process list."""
+    parts = urlsplit(url) if "://" in url else None
+    if parts is None or parts.scheme not in ("http", "https") or "@" not in parts.netloc:
+        return url, ""
+    user, _, host = parts.netloc.rpartition("@")
+    encoded = base64.b64encode(unquote(user if ":" in user else f"{user}:").encode()).decode()
+    return urlunsplit(parts._replace(netloc=host)), f"basic {encoded}"

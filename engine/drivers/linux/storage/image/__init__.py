@@ -1,0 +1,1 @@
+"""The content store: blobs, unpacked layers and image archives."""

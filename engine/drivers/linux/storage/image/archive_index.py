@@ -1,0 +1,300 @@
+"""Finds the images in an archive that has been split into files.
+
+Reads `index.json` (OCI layout) and `manifest.json` (Docker). If both exist, the images come from the OCI index, because
+it has the manifests' digests, and `manifest.json` adds names. Raises Rejected(INVALID) for inconsistent archives.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.values import bounded_json
+from engine.aggregates.values.ids import DiffID, Digest
+from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, Descriptor
+from engine.aggregates.values.image.manifest import (
+    ATTESTATION,
+    ATTESTATION_OF,
+    ImageIndex,
+    IndexEntry,
+    Manifest,
+    choose,
+    parse_image_config,
+    parse_manifest,
+)
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import parse as parse_reference
+from engine.errors import Reason, Rejected
+
+_JSON_BYTES_MAX = 8 << 20
+_LINKS_MAX = 16
+_ENTRIES_MAX = 1024
+"""Of an index below `index.json`."""
+_WORK, _WORK_PER_MEMBER, _WORK_PER_STEP = 32 << 20, 32 << 10, 1 << 10
+"""In bytes of JSON. Documents can name each other any number of times, so the work on them has a limit."""
+_ATTESTATIONS_MAX = 128
+_NAMES_PER_IMAGE_MAX, _NAMES_MAX = 4096, 50_000
+"""A name counts once for each image that gets it."""
+_NAME = "io.containerd.image.name"
+_REF_NAME = "org.opencontainers.image.ref.name"
+_LAYER_KINDS = {"1f8b": ".gzip", "28b52ffd": ".zstd"}
+
+
+class FoundLayer(msgspec.Struct, frozen=True, kw_only=True):
+    diff_id: DiffID
+    blob: Descriptor
+
+
+class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
+    """manifest_body: b"" if the archive has none. references: canonical names with tags. index: the index that they
+    stand for, if the image is part of one. attestations: their manifest in that index, then its blobs."""
+
+    config: Descriptor
+    layers: tuple[FoundLayer, ...]
+    manifest_body: bytes = b""
+    manifest_media_type: str = ""
+    references: tuple[str, ...] = ()
+    index: Descriptor | None = None
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class Archive:
+    """The members of the archive, by name (links resolved) and by digest."""
+
+    def __init__(self, members: Sequence[dict[str, Any]]) -> None:
+        self._members = {posixpath.normpath(member["name"]).lstrip("/"): member for member in members}
+        self._by_digest = {member["digest"]: member for member in members if "digest" in member}
+        self._work_left = _WORK + _WORK_PER_MEMBER * len(self._by_digest)
+
+    def spend(self, size: int = 0) -> None:
+        """Count a step that reads so many bytes. Raises Rejected(INVALID) after too many."""
+        self._work_left -= _WORK_PER_STEP + size
+        if self._work_left < 0:
+            raise _invalid("invalid archive: its manifests repeat each other too often")
+
+    def member(self, name: str) -> dict[str, object] | None:
+        """Return the regular file with this name, or None. Old archives share layers by links."""
+        name = posixpath.normpath(name).lstrip("/")
+        for _ in range(_LINKS_MAX):
+            member = self._members.get(name)
+            if member is None or "link" not in member:
+                return member
+            base = "" if member["hard"] else posixpath.dirname(name)
+            name = posixpath.normpath(posixpath.join(base, member["link"])).lstrip("/")
+        return None
+
+    def blob(self, digest: str) -> dict[str, Any] | None:
+        """Return the file with this content, or None. A name in `blobs/` proves nothing."""
+        return self._by_digest.get(digest)
+
+    def has(self, digest: str) -> bool:
+        return digest in self._by_digest
+
+    def file_of(self, digest: str) -> str:
+        member = self._by_digest.get(digest)
+        if member is None:
+            raise _invalid(f"content {digest} is not in the archive")
+        return str(member["file"])
+
+    def read(self, member: dict[str, Any]) -> bytes:
+        if member["size"] > _JSON_BYTES_MAX:
+            raise _invalid(f"{member['name']} is too large")
+        self.spend(member["size"])
+        with open(member["file"], "rb") as file:
+            return file.read()
+
+
+def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[FoundImage, ...]:
+    """Return the images in the archive's order, each once. platforms: the images of an index to take; by default all
+    that exist."""
+    docker = archive.member("manifest.json")
+    layout = archive.member("index.json")
+    named = _docker_images(archive, archive.read(docker)) if docker is not None else ()
+    if layout is None or archive.member("oci-layout") is None:
+        if docker is None:
+            raise _invalid("invalid archive: does not contain a manifest.json")
+        return named
+    images = _layout_images(archive, archive.read(layout), platforms)
+    references = {image.config.digest: image.references for image in named}
+    _check_names([len(image.references) + len(references.get(image.config.digest, ())) for image in images])
+    return tuple(
+        msgspec.structs.replace(
+            image, references=tuple(dict.fromkeys((*image.references, *references.get(image.config.digest, ()))))
+        )
+        for image in images
+    )
+
+
+def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform]) -> tuple[FoundImage, ...]:
+    index = parse_manifest(body)
+    if not isinstance(index, ImageIndex):
+        raise _invalid("index.json is no image index")
+    names: dict[Digest, list[str]] = {}
+    found: dict[Digest, tuple[Descriptor, Descriptor | None]] = {}
+    images: dict[Descriptor, list[Descriptor]] = {}
+    for entry in index.entries:
+        if ATTESTATION in entry.annotations:
+            continue
+        inner = entry.descriptor if entry.descriptor.media_type in INDEXES else None
+        if entry.descriptor not in images:
+            images[entry.descriptor] = _images_of(archive, entry, platforms)
+        own_names = _names(entry)
+        for chosen in images[entry.descriptor]:
+            archive.spend()
+            found.setdefault(chosen.digest, (chosen, inner))
+            names.setdefault(chosen.digest, []).extend(own_names)
+    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in found.values()} if inner}
+    return tuple(
+        msgspec.structs.replace(
+            _image_by_manifest(archive, descriptor, tuple(dict.fromkeys(names[digest])), inner),
+            attestations=attested[inner].get(digest, ()) if inner else (),
+        )
+        for digest, (descriptor, inner) in found.items()
+    )
+
+
+def _attestations(archive: Archive, index: Descriptor) -> dict[str, tuple[Descriptor, ...]]:
+    """Return the complete attestations of an index, by the digest of the manifest that they describe."""
+    inner, found = _parsed(archive, index), {}
+    for entry in inner.entries if isinstance(inner, ImageIndex) else ():
+        if ATTESTATION in entry.annotations and (blobs := _blobs_of(archive, entry)):
+            if len(blobs) > _ATTESTATIONS_MAX:
+                raise _invalid(f"{entry.descriptor.digest} has too many attestations")
+            found[entry.annotations.get(ATTESTATION_OF, "")] = (entry.descriptor, *blobs)
+    return found
+
+
+def _parsed(archive: Archive, descriptor: Descriptor) -> Manifest | ImageIndex | None:
+    member = archive.blob(descriptor.digest)
+    return None if member is None else parse_manifest(archive.read(member), descriptor.media_type)
+
+
+def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform]) -> list[Descriptor]:
+    """Return the manifests of an index entry: the entry itself, or those of an inner index that exist and match."""
+    member = archive.blob(entry.descriptor.digest)
+    if member is None:
+        raise _invalid(f"content {entry.descriptor.digest} is not in the archive")
+    if entry.descriptor.media_type not in INDEXES:
+        return [entry.descriptor]
+    inner = parse_manifest(archive.read(member), entry.descriptor.media_type)
+    if not isinstance(inner, ImageIndex):
+        raise _invalid(f"{entry.descriptor.digest} is no image index")
+    if len(inner.entries) > _ENTRIES_MAX:
+        raise _invalid(f"the index {entry.descriptor.digest} has more than {_ENTRIES_MAX} entries")
+    there = tuple(one for one in inner.entries if ATTESTATION not in one.annotations and _blobs_of(archive, one))
+    if platforms:
+        some = msgspec.structs.replace(inner, entries=there)
+        return [choose(some, platform).descriptor for platform in platforms]
+    if not there:
+        raise _invalid(f"no image of the index {entry.descriptor.digest} is in the archive")
+    return [one.descriptor for one in there]
+
+
+def _blobs_of(archive: Archive, entry: IndexEntry) -> tuple[Descriptor, ...]:
+    """Return the blobs of a manifest, or none if one is missing. An index can be saved with only some of its images."""
+    manifest = _parsed(archive, entry.descriptor)
+    blobs = (manifest.config, *manifest.layers) if isinstance(manifest, Manifest) else ()
+    return blobs if all(archive.has(blob.digest) for blob in blobs) else ()
+
+
+def _image_by_manifest(
+    archive: Archive, descriptor: Descriptor, references: tuple[str, ...], index: Descriptor | None
+) -> FoundImage:
+    member = archive.blob(descriptor.digest)
+    body = archive.read(member) if member is not None else b""
+    manifest = parse_manifest(body, descriptor.media_type)
+    if not isinstance(manifest, Manifest):
+        raise _invalid(f"{descriptor.digest} is no image manifest")
+    diff_ids = _diff_ids(archive, manifest.config.digest)
+    if len(diff_ids) != len(manifest.layers):
+        raise _invalid(f"{descriptor.digest} has {len(manifest.layers)} layers, its configuration {len(diff_ids)}")
+    return FoundImage(
+        config=manifest.config,
+        layers=tuple(
+            FoundLayer(diff_id=diff_id, blob=blob) for diff_id, blob in zip(diff_ids, manifest.layers, strict=True)
+        ),
+        manifest_body=body,
+        manifest_media_type=manifest.media_type,
+        references=references,
+        index=index,
+    )
+
+
+def _docker_images(archive: Archive, body: bytes) -> tuple[FoundImage, ...]:
+    try:
+        entries = bounded_json.decode_as(body, list[dict[str, object]])
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise _invalid(f"invalid manifest.json: {error}") from error
+    _check_names([len(_list(entry, "RepoTags")) for entry in entries])
+    return tuple(_docker_image(archive, entry) for entry in entries)
+
+
+def _check_names(counts: Sequence[int]) -> None:
+    """counts: the number of names of each image."""
+    if max(counts, default=0) > _NAMES_PER_IMAGE_MAX or sum(counts) > _NAMES_MAX:
+        raise _invalid(f"invalid archive: more than {_NAMES_PER_IMAGE_MAX} names for an image, or {_NAMES_MAX} in all")
+
+
+def _list(entry: dict[str, Any], field: str) -> list[str]:
+    try:
+        return msgspec.convert(entry.get(field) or [], list[str])
+    except msgspec.ValidationError as error:
+        raise _invalid(f"invalid manifest.json: {field}: {error}") from error
+
+
+def _docker_image(archive: Archive, entry: dict[str, Any]) -> FoundImage:
+    config = _named(archive, entry.get("Config"))
+    layers = [_named(archive, path) for path in _list(entry, "Layers")]
+    diff_ids = _diff_ids(archive, config["digest"])
+    if len(diff_ids) != len(layers):
+        raise _invalid(f"invalid manifest, layers length mismatch: expected {len(diff_ids)}, got {len(layers)}")
+    return FoundImage(
+        config=Descriptor(media_type=DOCKER_CONFIG, digest=config["digest"], size=config["size"]),
+        layers=tuple(
+            FoundLayer(diff_id=diff_id, blob=_layer_descriptor(layer))
+            for diff_id, layer in zip(diff_ids, layers, strict=True)
+        ),
+        references=tuple(str(parse_reference(text).with_default_tag()) for text in _list(entry, "RepoTags") if text),
+    )
+
+
+def _layer_descriptor(member: dict[str, Any]) -> Descriptor:
+    suffix = next((kind for magic, kind in _LAYER_KINDS.items() if member["magic"].startswith(magic)), "")
+    media_type = "application/vnd.docker.image.rootfs.diff.tar" + suffix
+    return Descriptor(media_type=media_type, digest=member["digest"], size=member["size"])
+
+
+def _named(archive: Archive, name: object) -> dict[str, Any]:
+    member = archive.member(name) if isinstance(name, str) else None
+    if member is None:
+        raise _invalid(f"invalid archive: {name} is named in manifest.json and not there")
+    return member
+
+
+def _diff_ids(archive: Archive, digest: Digest) -> tuple[DiffID, ...]:
+    with open(archive.file_of(digest), "rb") as file:
+        body = file.read(_JSON_BYTES_MAX)
+    archive.spend(len(body))
+    return parse_image_config(body).diff_ids
+
+
+def _names(entry: IndexEntry) -> list[str]:
+    """Return the canonical references of an entry. A ref.name with only a tag is not a name."""
+    full = entry.annotations.get(_NAME) or ""
+    if not full:
+        short = entry.annotations.get(_REF_NAME, "")
+        full = short if "/" in short or ":" in short else ""
+    if not full:
+        return []
+    try:
+        reference = parse_reference(full)
+    except Rejected:
+        return []  # annotations can contain any text
+    return [] if reference.digest else [str(reference.with_default_tag())]
+
+
+def _invalid(words: str) -> Rejected:
+    return Rejected(Reason.INVALID, words)

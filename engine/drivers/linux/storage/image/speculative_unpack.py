@@ -1,0 +1,175 @@
+"""Unpacks layers while they, or the rest of their archive, are still being received.
+
+Only the end of an archive tells which of its members are layers, of which image and in which order. Receiving uses one
+CPU core, and unpacking can use another. So a file that looks like a layer is unpacked as soon as it is complete. The
+layer store takes the tree when the layer is requested. Trees that are not requested, that have an unexpected DiffID, or
+that failed are dropped; the layer store then unpacks the blob itself and reports the error.
+
+A download is unpacked as its bytes arrive. Its tree is offered only when those same bytes have passed verification.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Protocol
+
+import trio
+
+from engine.aggregates.values.ids import DiffID, Digest, short
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.drivers.interfaces.storage import Progress
+from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.image.growing_blobs import GrowingBlob, GrowingBlobs
+from engine.drivers.linux.storage.image.trees import Tree, Trees
+from engine.drivers.linux.storage.paths import Places
+from engine.errors import PortError
+
+GUESSES_MAX = 127
+"""moby's maximum number of layers per image. Files stay open until they have been read."""
+DOWNLOADS_MAX = 4
+"""How many downloads are unpacked while they arrive. Further ones are unpacked when they are complete."""
+DOWNLOAD_BYTES_MIN = 2 << 20
+"""A smaller blob is written in one or two steps, so there is nothing to overlap."""
+
+
+class Guess(Protocol):
+    def __call__(self, path: str, blob: Digest, *, plain: bool) -> None:
+        """Report a file with this digest that looks like a layer. It may be renamed right afterwards. plain: not
+        compressed."""
+
+
+class _Guess:
+    def __init__(self, download: GrowingBlob | None = None) -> None:
+        self.download = download
+        self.ended = trio.Event()
+        self.diff_id = ""
+        self.tree: Tree | None = None
+        self.progress: Progress | None = None
+
+
+class EarlyLayers:
+    """The trees of all archives that are being received, by the digest of their blob. at_most: per archive."""
+
+    def __init__(self, places: Places, trees: Trees, growing: GrowingBlobs, *, at_most: int = GUESSES_MAX) -> None:
+        self._places = places
+        self._trees = trees
+        self._growing = growing
+        self._downloads = trio.CapacityLimiter(DOWNLOADS_MAX)
+        self._at_most = at_most
+        self._guesses: dict[Digest, _Guess] = {}
+
+    @asynccontextmanager
+    async def of_archive(self) -> AsyncIterator[Guess]:
+        """Yield a function that reports a file which looks like a layer. The resulting trees exist until the end of the
+        block."""
+        async with _background() as nursery:
+            yield partial(self._begin, nursery)
+
+    @asynccontextmanager
+    async def of_download(self, blob: Descriptor, diff_id: DiffID) -> AsyncIterator[None]:
+        """Unpack a blob if it is downloaded during the block. The tree exists until the end of the block."""
+        async with _background() as nursery:
+            if self._at_most and blob.size >= DOWNLOAD_BYTES_MIN:
+                nursery.start_soon(self._follow, blob, diff_id, name=f"early layer {short(blob.digest)}")
+            yield
+
+    async def take(self, blob: Digest, diff_id: DiffID, progress: Progress | None = None) -> Tree | None:
+        """Return the tree of a blob, which then belongs to the caller; None if there is none with this DiffID. Waits
+        for a tree in progress."""
+        guess = self._guesses.get(blob)
+        if guess is None:
+            return None
+        if guess.download is not None and not guess.download.is_verified:
+            return None  # The caller has the blob from elsewhere, and must not wait for a registry.
+        guess.progress = progress
+        await guess.ended.wait()
+        if guess.diff_id != diff_id:
+            return None
+        tree, guess.tree = guess.tree, None
+        return tree
+
+    def _begin(self, nursery: trio.Nursery, path: str, blob: Digest, *, plain: bool) -> None:
+        """Start unpacking, unless the blob was stored before: then its layer most likely exists too."""
+        if (
+            len(nursery.child_tasks) >= self._at_most
+            or blob in self._guesses
+            or os.path.exists(self._places.blob(blob))
+        ):
+            return
+        with as_port_error("unpack"):
+            file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # opened now, because it will be renamed
+        guess = self._guesses[blob] = _Guess()
+        nursery.start_soon(partial(self._make, guess, file, blob, plain=plain), name=f"early layer {short(blob)}")
+
+    async def _make(self, guess: _Guess, file: int, blob: Digest, *, plain: bool) -> None:
+        try:
+            try:
+                guess.tree = tree = await self._trees.make(file, hashed=not plain)
+                guess.diff_id = str(blob) if plain else tree.diff_id
+            except PortError:
+                return  # the layer store reports the error when the layer is requested
+            finally:
+                os.close(file)
+                guess.ended.set()
+            await trio.sleep_forever()
+        finally:
+            del self._guesses[blob]
+            if guess.tree is not None:
+                self._places.discard(guess.tree.directory)
+
+    async def _follow(self, blob: Descriptor, diff_id: DiffID) -> None:
+        """Unpack each attempt to download a blob, until one succeeds."""
+        while True:
+            download = await self._growing.wait_for(blob.digest)
+            if blob.digest not in self._guesses and self._downloads.available_tokens:
+                await self._offer_download(download, blob, diff_id)
+            await download.ended.wait()
+
+    async def _offer_download(self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID) -> None:
+        """Return if the download or the unpacking fails. Otherwise keep the tree until this task is cancelled."""
+        guess = self._guesses[blob.digest] = _Guess(download)
+        try:
+            guess.tree = await self._unpack_download(download, blob, diff_id, guess)
+            await download.ended.wait()
+            if download.is_verified:
+                guess.diff_id = diff_id
+                guess.ended.set()
+                await trio.sleep_forever()
+        except* (PortError, OSError):
+            pass  # The layer store unpacks the verified blob itself, and reports the error.
+        finally:
+            guess.ended.set()
+            del self._guesses[blob.digest]
+            if guess.tree is not None:
+                self._places.discard(guess.tree.directory)
+
+    async def _unpack_download(self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID, guess: _Guess) -> Tree:
+        def report(done: int) -> None:
+            if guess.progress is not None:
+                guess.progress(done, blob.size)
+
+        is_plain = str(blob.digest) == diff_id  # Then the download's verification covers the DiffID.
+        self._downloads.acquire_nowait()
+        try:
+            async with download.open(report) as chunks:
+                return await self._trees.make_from_stream(chunks, expects=diff_id, hashed=not is_plain)
+        finally:
+            self._downloads.release()
+
+
+@asynccontextmanager
+async def _background() -> AsyncIterator[trio.Nursery]:
+    """Yield a nursery whose tasks are cancelled at the end of the block."""
+    failure: Exception | None = None
+    async with trio.open_nursery() as nursery:
+        try:
+            yield nursery
+        except Exception as error:
+            failure = error  # raised outside the nursery, which would wrap it in a group
+        finally:
+            nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure

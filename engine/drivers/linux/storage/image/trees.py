@@ -1,0 +1,136 @@
+"""Unpacks layer blobs into separate trees in `tmp/`, from which layers are made.
+
+Owns the directory until the tree is complete, and the worker that unpacks it. Does not know the tree's final path or
+the layers below it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
+
+import msgspec
+import trio
+
+from engine.drivers.interfaces.storage import Progress
+from engine.drivers.linux.sandbox.launcher import OnProgress
+from engine.drivers.linux.sandbox.trees import Bind
+from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.image.incoming import feed
+from engine.drivers.linux.storage.inode_placement import Spreading
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.tar.inheritance import inherit
+from engine.drivers.linux.storage.workers import Workers, new_output_file
+
+LAYER_ROOT_MODE = 0o755
+IMPLIED = "implied"
+"""Beside `diff`: the list of the directories without an entry in the archive. It may be too long for memory."""
+
+
+class Tree(msgspec.Struct, frozen=True, kw_only=True):
+    """directory: the caller renames or discards it; the files are in `diff`. diff_id: "" if it was not requested."""
+
+    directory: str
+    size: int
+    entries: int
+    diff_id: str
+
+
+class Trees:
+    def __init__(self, places: Places, workers: Workers, spreading: Spreading, limiter: trio.CapacityLimiter) -> None:
+        self._limiter = limiter
+        self._places = places
+        self._workers = workers
+        self._spreading = spreading
+
+    async def make(
+        self,
+        blob: int,
+        *,
+        expects: str = "",
+        hashed: bool,
+        below: str | None = None,
+        progress: Progress | None = None,
+    ) -> Tree:
+        """Unpack a layer. blob: an fd at its start; `Workers` limits how many are read concurrently. expects: the
+        DiffID that it must have, if hashed. below: the layer is applied to a copy of this tree ("" for an empty one).
+        Raises PortError(INVALID) for a corrupt or malicious archive; nothing is left then."""
+        with as_port_error("unpack"):
+            size = os.fstat(blob).st_size
+        async with self._new_directory() as directory, self._workers.limiter:
+            return await self.unpack(
+                blob, directory, expects=expects, hashed=hashed, below=below,
+                on_progress=None if progress is None else lambda done: progress(done, size),
+            )  # fmt: skip
+
+    async def make_from_stream(self, chunks: AsyncIterator[bytes], *, expects: str, hashed: bool) -> Tree:
+        """Like `make`. It does not count against the limit of `Workers`, because the stream may stall."""
+        async with self._new_directory() as directory:
+            fields = _fields(directory, expects, hashed=hashed, below=None)
+            return _tree_of(directory, await feed(self._workers, "unpack_layer", fields, chunks))
+
+    @contextlib.asynccontextmanager
+    async def _new_directory(self) -> AsyncIterator[str]:
+        """Yield a directory with an empty `diff`. It is discarded if the block fails."""
+        with as_port_error("unpack"):
+            directory = self._places.new_temporary("layer")
+            await trio.to_thread.run_sync(self._spreading.make, directory, DIRECTORY_MODE, limiter=self._limiter)
+        try:
+            with as_port_error("unpack"):
+                os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
+                os.chmod(f"{directory}/diff", LAYER_ROOT_MODE)
+            yield directory
+        except BaseException:
+            self._places.discard(directory)
+            raise
+
+    async def unpack(
+        self,
+        blob: int,
+        directory: str,
+        *,
+        expects: str = "",
+        hashed: bool = False,
+        below: str | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> Tree:
+        """Like `make`, into the empty `diff` of an existing directory."""
+        fields = _fields(directory, expects, hashed=hashed, below=below)
+        return _tree_of(directory, await self._workers.run("unpack_layer", fields, stdin=blob, on_progress=on_progress))
+
+    async def inherit_directories(self, directory: str, lowers: tuple[str, ...]) -> None:
+        """Give the directories without an entry in the archive the attributes that they have in `lowers`.
+
+        Raises:
+            PortError: The disk failed.
+        """
+        diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
+        with as_port_error("unpack"):
+            if (
+                stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE
+            ):  # otherwise the archive has an entry for its root
+                await trio.to_thread.run_sync(inherit, diff, b".", lowers, limiter=self._limiter)
+            if lowers and os.path.getsize(implied):
+                fields = {"directory": Bind(diff, writable=True), "implied": Bind(implied)}
+                await self._workers.run("inherit_directories", {**fields, "lowers": [Bind(lower) for lower in lowers]})
+            os.unlink(implied)
+
+
+def _fields(directory: str, expects: str, *, hashed: bool, below: str | None) -> dict[str, Any]:
+    """Return the fields of the task `unpack_layer`, and create its output file."""
+    with as_port_error("unpack"):
+        implied = new_output_file(f"{directory}/{IMPLIED}")
+    return {
+        "directory": Bind(f"{directory}/diff", writable=True),
+        "implied": implied,
+        "expects": expects,
+        "hashed": hashed,
+        "below": Bind(below) if below else below,
+    }
+
+
+def _tree_of(directory: str, outcome: Mapping[str, Any]) -> Tree:
+    return Tree(directory=directory, size=outcome["size"], entries=outcome["entries"], diff_id=outcome["diff_id"])

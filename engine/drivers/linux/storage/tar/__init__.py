@@ -1,0 +1,1 @@
+"""Reads, writes and unpacks tar archives from untrusted sources."""

@@ -1,0 +1,1 @@
+"""Algorithms on file trees. They run in workers, and use only the standard library."""

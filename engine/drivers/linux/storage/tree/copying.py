@@ -1,0 +1,224 @@
+"""Copies trees: content, owner, modes, times, xattrs, hard links. Standard library only, because workers import it.
+
+A target that containers can change must be on a mount that follows no links.
+ Shares blocks if the file system supports it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator
+
+from engine.drivers.linux.sandbox.protocol import IdMaps, IdRanges, TaskError
+from engine.drivers.linux.storage.tar.unpack import remove_tree
+from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private
+
+_COPY_BYTES = 1 << 26
+_SMALL_BYTES = 32 << 10
+"""A smaller file is read and written: two system calls instead of four, and few blocks that could be shared."""
+
+
+class Copy:
+    """The settings and the state of one copy.
+
+    Args:
+        id_map: Changes the owners of the copy; None keeps them.
+        is_layer: Also copy the overlay's own xattrs, which mark opaque directories.
+    """
+
+    def __init__(self, id_map: IdMaps | None = None, *, is_layer: bool = False) -> None:
+        self.is_layer = is_layer
+        self.links: dict[tuple[int, int], str] = {}
+        """Where files with several names were copied to, by inode."""
+        self._id_map = id_map
+
+    def owner(self, found: os.stat_result) -> tuple[int, int]:
+        if self._id_map is None:
+            return found.st_uid, found.st_gid
+        return _host_id(self._id_map["uids"], found.st_uid), _host_id(self._id_map["gids"], found.st_gid)
+
+
+def _host_id(ranges: IdRanges, inside: int) -> int:
+    for first, outside, size in ranges:
+        if first <= inside < first + size:
+            return outside + inside - first
+    raise TaskError("invalid", f"Container ID {inside} cannot be mapped to a host ID")
+
+
+def copy_tree(source: str, target: str, *, missing: bool = False) -> None:
+    """Copy the contents of a directory to another, with the directory's attributes. missing: copy only what the target
+    does not have."""
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+    source_fd, target_fd = os.open(source, flags), os.open(target, flags)
+    try:
+        (_copy_missing if missing else copy_directory)(source_fd, target_fd, Copy())
+    finally:
+        os.close(source_fd)
+        os.close(target_fd)
+
+
+def copy_directory(source: int, target: int, copy: Copy) -> None:
+    """Copy everything below one directory fd to another, then the directory's attributes."""
+    copy_entries(source, target, copy)
+    copy_directory_attributes(source, target, copy)
+
+
+def copy_entries(source: int, target: int, copy: Copy) -> None:
+    """Copy everything below one directory fd to another."""
+    for name in sorted(os.listdir(source)):
+        _copy_tree(source, target, name, os.stat(name, dir_fd=source, follow_symlinks=False), copy)
+
+
+def copy_directory_attributes(source: int, target: int, copy: Copy) -> None:
+    """Give one open directory the owner, mode, xattrs and times of another."""
+    _copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", os.fstat(source), copy, follow=True)
+
+
+def copy_over(source: int, target: int, copy: Copy) -> None:
+    """Like `copy_directory`, into a directory that has entries. They are replaced; directories are merged."""
+    for name in sorted(os.listdir(source)):
+        status = os.stat(name, dir_fd=source, follow_symlinks=False)
+        with contextlib.suppress(FileNotFoundError):
+            if not stat.S_ISDIR(os.lstat(name, dir_fd=target).st_mode):
+                os.unlink(name, dir_fd=target)
+            elif stat.S_ISDIR(status.st_mode):
+                with _both(source, target, name) as (source_child, target_child):
+                    copy_over(source_child, target_child, copy)
+                continue
+            else:
+                remove_tree(target, os.fsencode(name))
+        _copy_tree(source, target, name, status, copy)
+    copy_directory_attributes(source, target, copy)
+
+
+def _copy_missing(source: int, target: int, copy: Copy) -> None:
+    """Copy what the target does not have, also into directories that both have. Existing files and the times of
+    existing directories are unchanged."""
+    before = os.fstat(target)
+    for name in sorted(os.listdir(source)):
+        found = os.stat(name, dir_fd=source, follow_symlinks=False)
+        try:
+            there = os.stat(name, dir_fd=target, follow_symlinks=False)
+        except FileNotFoundError:
+            _copy_tree(source, target, name, found, copy)
+            continue
+        if stat.S_ISDIR(found.st_mode) and stat.S_ISDIR(there.st_mode):
+            with _both(source, target, name) as (below, beside):
+                _copy_missing(below, beside, copy)
+    os.utime(target, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def _copy_tree(source: int, target: int, name: str, found: os.stat_result, copy: Copy) -> None:
+    if stat.S_ISDIR(found.st_mode):
+        os.mkdir(name, 0o700, dir_fd=target)
+        with _both(source, target, name) as (below, there):
+            copy_directory(below, there, copy)
+    else:
+        _copy_one(source, target, name, found, copy)
+
+
+@contextlib.contextmanager
+def _both(source: int, target: int, name: str) -> Iterator[tuple[int, int]]:
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    below, there = os.open(name, flags, dir_fd=source), os.open(name, flags, dir_fd=target)
+    try:
+        yield below, there
+    finally:
+        os.close(below)
+        os.close(there)
+
+
+def _copy_one(source: int, target: int, name: str, found: os.stat_result, copy: Copy) -> None:
+    here, there = f"/proc/self/fd/{source}/{name}", f"/proc/self/fd/{target}/{name}"
+    first = copy.links.get((found.st_dev, found.st_ino)) if found.st_nlink > 1 else None
+    if first is not None:
+        os.link(first, there, follow_symlinks=False)
+        return
+    if stat.S_ISREG(found.st_mode):
+        copy_content(source, target, name)
+    elif stat.S_ISLNK(found.st_mode):
+        os.symlink(os.readlink(name, dir_fd=source), name, dir_fd=target)
+    elif stat.S_ISSOCK(found.st_mode):
+        return
+    else:
+        os.mknod(name, found.st_mode, found.st_rdev, dir_fd=target)
+    _copy_attributes(here, there, found, copy, follow=False)
+    if found.st_nlink > 1:
+        # Store the path, because a closed fd's number can be reused for another directory.
+        copy.links[found.st_dev, found.st_ino] = os.readlink(f"/proc/self/fd/{target}") + "/" + name
+
+
+def copy_content(
+    source: int,
+    target: int,
+    name: str | bytes,
+    new_name: str | bytes | None = None,
+    finish: Callable[[int, int], None] | None = None,
+    mode: int = 0o600,
+) -> None:
+    """Copy the content of a regular file to a new file in another directory. finish: gets the fds of both."""
+    # Non-blocking, because a container may have replaced the file by a FIFO.
+    reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=source)
+    try:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        writer = os.open(name if new_name is None else new_name, flags, mode, dir_fd=target)
+        try:
+            head = os.read(reader, _SMALL_BYTES)
+            if len(head) == _SMALL_BYTES or os.write(writer, head) < len(head):
+                _copy_extents(reader, writer)
+            if finish is not None:
+                finish(reader, writer)
+        finally:
+            os.close(writer)
+    finally:
+        os.close(reader)
+
+
+def _copy_extents(reader: int, writer: int) -> None:
+    """Copy the parts of a file that hold data. Holes stay holes, so a sparse file cannot fill the disk."""
+    size = os.fstat(reader).st_size
+    position = 0
+    while position < size:
+        try:
+            position = os.lseek(reader, position, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # The rest is a hole.
+                raise
+            break
+        end = os.lseek(reader, position, os.SEEK_HOLE)
+        while position < end and (copied := _copy_range(reader, writer, position, min(end - position, _COPY_BYTES))):
+            position += copied
+        position = end
+    os.ftruncate(writer, size)
+
+
+def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:
+    try:
+        return os.copy_file_range(reader, writer, size, offset, offset)
+    except OSError as error:
+        if error.errno not in (errno.EXDEV, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS):
+            raise
+        os.lseek(writer, offset, os.SEEK_SET)
+        return os.sendfile(writer, reader, offset, size)
+
+
+def _copy_attributes(source: str, target: str, found: os.stat_result, copy: Copy, *, follow: bool) -> None:
+    os.chown(target, *copy.owner(found), follow_symlinks=follow)
+    if not stat.S_ISLNK(found.st_mode):
+        os.chmod(target, stat.S_IMODE(found.st_mode))
+    copy_xattrs(source, target, follow=follow, with_overlay=copy.is_layer)
+    os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns), follow_symlinks=follow)
+
+
+def copy_xattrs(source: str | int, target: str | int, *, follow: bool, with_overlay: bool = False) -> None:
+    """Copy all xattrs except those of the engine, and by default those of the overlay."""
+    for name in os.listxattr(source, follow_symlinks=follow):
+        if not is_private(name) or (with_overlay and os.fsencode(name).startswith(OVERLAY_PREFIX)):
+            try:
+                os.setxattr(target, name, os.getxattr(source, name, follow_symlinks=follow), follow_symlinks=follow)
+            except OSError as error:
+                if error.errno not in (errno.ENOTSUP, errno.EPERM):
+                    raise  # The volume's file system may support fewer xattrs than the image's.

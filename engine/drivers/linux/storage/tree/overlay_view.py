@@ -1,0 +1,65 @@
+"""Reads an overlay without mounting it: finds the lower entries below a directory of the upper layer.
+
+Owns the merge rules (whiteouts, opaque directories). Source: Linux Documentation/filesystems/overlayfs.rst. Standard
+library only.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+
+from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
+from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, REDIRECT_XATTR
+
+
+def is_whiteout(found: os.stat_result) -> bool:
+    return stat.S_ISCHR(found.st_mode) and found.st_rdev == 0
+
+
+def is_opaque(directory: bytes) -> bool:
+    try:
+        return os.getxattr(directory, OPAQUE_XATTR, follow_symlinks=False) == b"y"
+    except OSError:
+        return False
+
+
+def is_redirected(directory: bytes) -> bool:
+    """Whether the directory was renamed with redirect_dir on, so that its lower part has another path."""
+    try:
+        return bool(os.getxattr(directory, REDIRECT_XATTR, follow_symlinks=False))
+    except OSError:
+        return False
+
+
+def lower_entry(directories: list[bytes], name: bytes) -> tuple[os.stat_result | None, list[bytes]]:
+    """Find `name` in merged directories (topmost first). Returns its stat or None, and for a directory the directories
+    that are merged in it."""
+    top: os.stat_result | None = None
+    merged: list[bytes] = []
+    for directory in directories:
+        path = directory + b"/" + name
+        try:
+            found = os.lstat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        if is_whiteout(found) or (top is not None and not stat.S_ISDIR(found.st_mode)):
+            break
+        top = top or found
+        if not stat.S_ISDIR(found.st_mode):
+            break
+        merged.append(path)
+        if is_opaque(path):
+            break
+    return top, merged
+
+
+def names_below(directories: list[bytes]) -> Iterator[bytes]:
+    """Return the visible names in merged directories, sorted."""
+    seen = Table()
+    for directory in directories:
+        for name in sorted_names(directory):
+            if seen.get(name) is None:
+                seen[name] = b"" if is_whiteout(os.lstat(directory + b"/" + name)) else b"visible"
+    return (name for name, visible in seen.items() if visible)

@@ -1,0 +1,110 @@
+"""Selects the files of a copy: wildcards, include and exclude patterns. Also computes symbolic modes.
+
+Workers import it. The pattern library is imported only if there are patterns.
+"""
+
+from __future__ import annotations
+
+import os
+import re  # noqa: TID251 - a worker has only the standard library; no expression here has two ways to match
+import stat
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from engine.drivers.linux.sandbox.protocol import TaskError
+from engine.drivers.linux.storage.tree.build_copy import AS_IT_IS, NewMode, Selection
+from engine.drivers.linux.storage.tree.rooted import Root, joined
+from engine.drivers.linux.storage.tree.spilling import sorted_names
+from engine.gocompat.path_match import PatternError, name_matches
+
+if TYPE_CHECKING:
+    from engine.drivers.linux.storage.tasks.fields import Action
+
+_WILD = re.compile(rb"[*?\[\\]")
+_CLAUSE = re.compile(r"([ugoa]*)((?:[-+=][rwxXst]*)+)")
+_CHANGE = re.compile(r"([-+=])([rwxXst]*)")
+_SHIFTS = {"u": 6, "g": 3, "o": 0}
+_SPECIAL = {"u": stat.S_ISUID, "g": stat.S_ISGID, "o": 0}
+
+
+def selection(include: list[str], exclude: list[str]) -> tuple[Selection | None, bool]:
+    """Return (the function that selects files, whether selected files can be below a directory that is not
+    selected)."""
+    if not include and not exclude:
+        return None, False
+    from engine.errors import Rejected
+    from engine.llb.ignore import Matcher
+
+    try:
+        wanted, unwanted = Matcher(include) if include else None, Matcher(exclude)
+    except Rejected as error:
+        raise TaskError("invalid", error.message) from error
+
+    def selected(path: str) -> bool:
+        return (wanted is None or wanted.covers(path)) and not unwanted.covers(path)
+
+    return selected, wanted is not None or unwanted.has_exceptions
+
+
+def matches(root: Root, path: bytes, *, follow: bool) -> Iterator[bytes]:
+    """Return the paths that match a pattern, sorted. A path without wildcards is returned as it is, whether it exists
+    or not."""
+    parts = [part for part in path.split(b"/") if part not in (b"", b".")]
+    first = next((number for number, part in enumerate(parts) if _WILD.search(part)), None)
+    if first is None:
+        return iter((path,))
+    return _below(root, root.resolve(b"/".join(parts[:first]), last=follow), parts[first:])
+
+
+def _below(root: Root, place: bytes, patterns: list[bytes]) -> Iterator[bytes]:
+    """Yield the paths with one more name for each pattern. A link to a directory is not followed, as in Go's walk."""
+    if not patterns:
+        yield place
+    elif root.is_directory(place):
+        fd = root.directory(place)
+        try:
+            names = sorted_names(fd)
+        finally:
+            os.close(fd)
+        try:
+            for name in names:
+                if name_matches(os.fsdecode(patterns[0]), os.fsdecode(name)):
+                    yield from _below(root, joined(place, name), patterns[1:])
+        except PatternError as error:
+            raise TaskError("invalid", str(error)) from error
+
+
+def new_mode(action: Action) -> NewMode | None:
+    """Return the function that `--chmod` applies to a file's permissions: a number, or chmod's symbolic form."""
+    text, mode = action["mode_text"], action["mode"]
+    if text and not re.fullmatch(r"[0-7]+", text):
+        clauses = text.split(",")
+        if not all(_CLAUSE.fullmatch(clause) for clause in clauses):
+            raise TaskError("invalid", f"invalid chmod parameter: '{text}'")
+        return lambda old, directory: _symbolic(clauses, old, directory=directory)
+    if text:
+        mode = int(text, 8)
+    return None if mode == AS_IT_IS else lambda _old, _directory: mode & 0o7777
+
+
+def _symbolic(clauses: list[str], old: int, *, directory: bool) -> int:
+    for clause in clauses:
+        matched = _CLAUSE.fullmatch(clause)
+        assert matched is not None, "checked before"
+        who = matched[1].replace("a", "ugo") or "ugo"
+        for sign, letters in _CHANGE.findall(matched[2]):
+            bits = _bits(who, letters, old, directory=directory)
+            if sign == "=":
+                old &= ~sum(0o7 << _SHIFTS[one] for one in set(who))
+            old = old & ~bits if sign == "-" else old | bits
+    return old
+
+
+def _bits(who: str, letters: str, old: int, *, directory: bool) -> int:
+    values = {"r": 4, "w": 2, "x": 1, "X": 1 if directory or old & 0o111 else 0}
+    plain = sum({values[letter] for letter in letters if letter in values})
+    bits = 0
+    for one in set(who):
+        bits |= plain << _SHIFTS[one]
+        bits |= _SPECIAL[one] if "s" in letters else 0
+    return bits | (stat.S_ISVTX if "t" in letters else 0)

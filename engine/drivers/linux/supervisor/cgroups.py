@@ -1,0 +1,264 @@
+"""The cgroups of containers: created before the fork, removed after the exit is recorded.
+
+Owns: directories, the first writes, OOM counts, leftovers. The plan names files and bytes
+(engine/drivers/linux/runtime/cgroup_plan.py).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import time
+from itertools import groupby
+
+from . import devices_bpf
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from .protocol.plans import GroupPlan
+
+LEFTOVER_ATTEMPTS, LEFTOVER_PAUSE_S = 50, 0.01
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+
+
+def make(group: GroupPlan) -> None:
+    """Create the cgroup with its limits. A leftover of an earlier run is removed first, because its counters belong to
+    that run. Raises OSError; the caller removes what was created."""
+    for tree in () if group["made"] else group["trees"]:
+        _make_one(tree["root"], tree["path"], tree["controller"])
+    for path, writes in groupby(group["writes"], lambda each: each[0]):
+        write(path, *(data for _, data in writes))
+    if group["device_program"]:
+        devices_bpf.attach(group["into"], group["device_program"])
+
+
+def _make_one(root: str, path: str, controller: str) -> None:
+    full = root + path
+    try:
+        os.mkdir(full)
+    except FileNotFoundError:
+        _make_parents(root, path, controller)
+        os.mkdir(full)
+    except FileExistsError:
+        _remove_leftover(full)
+        os.mkdir(full)
+    if controller == "cpuset":
+        _inherit_cpuset(full)
+
+
+def _remove_leftover(full: str) -> None:
+    """Wait for the cgroup's last processes, which may still be exiting."""
+    for _ in range(LEFTOVER_ATTEMPTS):
+        try:
+            remove_tree(full)
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            time.sleep(LEFTOVER_PAUSE_S)
+        else:
+            return
+    remove_tree(full)
+
+
+def _make_parents(root: str, path: str, controller: str) -> None:
+    here = root
+    for part in path.strip("/").split("/")[:-1]:
+        if controller == "unified":
+            enable_controllers(here)
+        here += "/" + part
+        if not os.path.isdir(here):
+            os.mkdir(here)  # no other process creates cgroups here between these two lines
+        if controller == "cpuset":
+            _inherit_cpuset(here)
+    if controller == "unified":
+        enable_controllers(here)
+
+
+def enable_controllers(directory: str) -> None:
+    """v2: enable all available controllers for the children of `directory`."""
+    with open(directory + "/cgroup.controllers") as available:
+        names = available.read().split()
+    for name in names:
+        try:
+            write(directory + "/cgroup.subtree_control", b"+" + name.encode())
+        except OSError:
+            continue  # A controller that is used elsewhere. Limits that need it will fail with an error.
+
+
+def _inherit_cpuset(directory: str) -> None:
+    for name in ("/cpuset.cpus", "/cpuset.mems"):
+        if not _read(directory + name).strip():
+            write(directory + name, _read(os.path.dirname(directory) + name).strip())
+
+
+def _read(path: str) -> bytes:
+    """Read a short file of a cgroup. A text file of Python would take four times as long."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 1 << 16)
+    finally:
+        os.close(fd)
+
+
+def write(path: str, *values: bytes) -> None:
+    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        for data in values:
+            os.write(fd, data)
+    except OSError as error:
+        value = data.decode(errors="replace")
+        raise OSError(error.errno, f"failed to write {value!r} to {path}: {(error.strerror or '').lower()}") from error
+    finally:
+        os.close(fd)
+
+
+def oom_kills(path: str) -> int:
+    """Return the `oom_kill` count of memory.oom_control (v1) or memory.events (v2, which includes the cgroups
+    below)."""
+    directory, _, name = path.rpartition("/")
+    if name != "memory.oom_control" or not _has_subgroups(directory):
+        return _oom_kills(path)
+    # On v1, kills in cgroups that the container created are counted only there.
+    return sum(_oom_kills(here + "/" + name) for here in walk(directory))
+
+
+def is_spared(path: str) -> bool:
+    """Whether a v1 memory.oom_control lets processes wait instead of killing them."""
+    try:
+        return b"oom_kill_disable 1" in _read(path)
+    except OSError:
+        return False
+
+
+def _has_subgroups(directory: str) -> bool:
+    try:
+        return os.stat(directory).st_nlink > 2
+    except OSError:
+        return False
+
+
+def _oom_kills(path: str) -> int:
+    try:
+        return sum(int(line[9:]) for line in _read(path).splitlines() if line.startswith(b"oom_kill "))
+    except (OSError, ValueError):
+        return 0
+
+
+def kill(group: GroupPlan) -> None:
+    """SIGKILL everything in the cgroup, and thaw it, because on v1 a frozen process cannot exit."""
+    _kill_members(group)
+    for tree in group["trees"]:
+        if tree["controller"] == "freezer":
+            try:
+                write(tree["root"] + tree["path"] + "/freezer.state", b"THAWED")
+            except OSError:
+                continue  # the cgroup no longer exists, so it has no processes
+
+
+def _kill_members(group: GroupPlan) -> None:
+    """Kill all processes in the cgroup. Errors are ignored, because `remove` fails then."""
+    for tree in group["trees"]:
+        full = tree["root"] + tree["path"]
+        if tree["controller"] == "unified":
+            try:
+                write(full + "/cgroup.kill", b"1")
+            except OSError:
+                continue
+            return
+    for tree in group["trees"][:1]:
+        _kill_listed(tree["root"] + tree["path"])
+
+
+def _kill_listed(directory: str) -> None:
+    for here in walk(directory):
+        try:
+            with open(here + "/cgroup.procs") as members:
+                pids = [int(line) for line in members]
+        except OSError:
+            continue
+        for pid in pids:
+            try:
+                _kill_member(pid, os.path.basename(directory))
+            except OSError:
+                continue  # it has ended
+
+
+def _kill_member(pid: int, cgroup_name: str) -> None:
+    """The pid may have been used again since it was listed. So the process is checked after its pidfd is open."""
+    pidfd = os.pidfd_open(pid)
+    try:
+        with open(f"/proc/{pid}/cgroup", "rb") as cgroups:
+            if os.fsencode(f"/{cgroup_name}") in cgroups.read():
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    finally:
+        os.close(pidfd)
+
+
+def remove(group: GroupPlan) -> bool:
+    """Remove the directories. Returns True if none is left, False if a process in one is still exiting (try again)."""
+    done = True
+    for tree in group["trees"]:
+        try:
+            remove_tree(tree["root"] + tree["path"])
+        except OSError as error:
+            if error.errno != errno.ENOENT:
+                done = False
+    return done
+
+
+def remove_tree(directory: str) -> None:
+    """Remove a directory after the cgroups that the container created in it."""
+    try:
+        os.rmdir(directory)
+    except FileNotFoundError:
+        return
+    except OSError:
+        for here in walk(directory):
+            os.rmdir(here)
+
+
+def walk(directory: str) -> Iterator[str]:
+    """Yield the path of each cgroup below a directory, children first, and then the directory itself.
+
+    A container with writable cgroups can nest them deeper than recursion, paths and open descriptors allow. So only one
+    directory is open at a time, and a path is valid only until the next one is requested. Going up by `..` is safe,
+    because a cgroup cannot be moved to another parent.
+    """
+    try:
+        fd = os.open(directory, _DIRECTORY)
+    except OSError:
+        yield directory
+        return
+    try:
+        unvisited = [_subgroups(fd)]
+        while unvisited[-1] or len(unvisited) > 1:
+            if not unvisited[-1]:
+                unvisited.pop()
+                fd = _change_directory(fd, "..")
+                yield f"/proc/self/fd/{fd}/{unvisited[-1].pop()}"
+                continue
+            try:
+                fd = _change_directory(fd, unvisited[-1][-1])
+            except OSError:
+                unvisited[-1].pop()  # it was removed meanwhile
+            else:
+                unvisited.append(_subgroups(fd))
+    except OSError:
+        pass  # the rest was removed meanwhile
+    finally:
+        os.close(fd)
+    yield directory
+
+
+def _change_directory(fd: int, name: str) -> int:
+    following = os.open(name, _DIRECTORY, dir_fd=fd)
+    os.close(fd)
+    return following
+
+
+def _subgroups(fd: int) -> list[str]:
+    with os.scandir(fd) as entries:
+        return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]

@@ -1,0 +1,1 @@
+"""What a container's first process does between clone and exec."""

@@ -1,0 +1,140 @@
+"""Connects to a log server without blocking the loop.
+
+Sockets on this host connect at once. For others, a child process (helper_process.py) resolves the name, connects, and
+returns the socket. server: the plan's dictionary with `network`, and `host` and `port` or `paths`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+
+from ..helper_process import in_helper_process
+from .shipper_link import reach
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from ..loop import Loop
+    from ..protocol.plans import LogPlan
+
+TIMEOUT_S = 10.0
+PART_S = 5.0
+KINDS = {"unix": socket.SOCK_STREAM, "unixgram": socket.SOCK_DGRAM, "udp": socket.SOCK_DGRAM}
+
+
+class Fifo:
+    """The writing end of a named pipe, with the methods of a socket that an outlet uses."""
+
+    type = socket.SOCK_STREAM
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    @staticmethod
+    def open(path: str) -> int:
+        """Raises OSError if the pipe has no reader."""
+        return os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def send(self, data: memoryview) -> int:
+        return os.write(self._fd, data)
+
+    def recv(self, size: int) -> bytes:
+        """A writing end reports only that its reader is gone."""
+        raise BrokenPipeError(errno.EPIPE, "closed by the plugin")
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
+def dial(loop: Loop, server: LogPlan, done: Callable[[int, str], None]) -> None:
+    """Calls done(fd, ""), or done(-1, reason), possibly before this function returns."""
+    if server["network"] == "fifo":
+        try:
+            fd = Fifo.open(server["paths"][0][1])
+        except OSError as error:
+            done(-1, f"the plugin does not read: {error.strerror}")
+        else:
+            done(fd, "")
+        return
+    if server["paths"]:
+        done(*_local(server["paths"]))
+        return
+
+    def answered(complaint: Any, fds: list[int]) -> None:
+        done(fds[0] if fds else -1, complaint or "it could not be tried")
+
+    connect = reach if server["network"] == "shipper" else _remote
+    in_helper_process(loop, lambda: connect(server), answered)
+
+
+def _local(paths: list[tuple[str, str]]) -> tuple[int, str]:
+    complaint = ""
+    for network, path in paths:
+        sock = socket.socket(socket.AF_UNIX, KINDS[network])
+        sock.setblocking(False)
+        try:
+            sock.connect(path)
+        except OSError as error:
+            complaint = f"{path}: {error.strerror}"
+            sock.close()
+            continue
+        return sock.detach(), ""
+    return -1, complaint
+
+
+def _remote(server: LogPlan) -> tuple[str, tuple[int, ...]]:
+    """Called in the child. The host is passed as bytes, because encoding it would import a codec first."""
+    complaint = "no address"
+    kind = KINDS.get(server["network"], socket.SOCK_STREAM)
+    try:
+        found = socket.getaddrinfo(server["host"].encode() or None, server["port"], 0, kind)
+    except OSError as error:
+        return f"{server['host']}: {error.strerror}", ()
+    for family, _, _, _, address in found:
+        sock = socket.socket(family, kind)
+        sock.settimeout(TIMEOUT_S)
+        try:
+            sock.connect(address)
+        except OSError as error:
+            complaint = error.strerror or str(error)
+            sock.close()
+            continue
+        sock.setblocking(False)
+        return "", (sock.detach(),)
+    return complaint, ()
+
+
+def part(loop: Loop, sock: Any) -> None:
+    """Shut the connection down, and close it when the other side has closed it, or after PART_S."""
+    fd = sock.fileno()
+    if hasattr(sock, "unwrap"):
+        sock = sock.unwrap()
+    try:  # noqa: SIM105 - the supervisor does without contextlib
+        sock.shutdown(socket.SHUT_WR)
+    except OSError:
+        pass  # it is broken already, which the next read reports
+
+    def close() -> None:
+        loop.forget(sock)
+        loop.unwatch(fd)
+        sock.close()
+
+    def heard(events: int) -> None:
+        try:
+            if sock.recv(65536):  # only once: the server may send without end
+                return
+        except BlockingIOError:
+            return
+        except OSError:
+            pass
+        close()
+
+    loop.watch(fd, heard)
+    loop.after(PART_S, sock, close)

@@ -1,0 +1,120 @@
+"""TLS for connections to log servers. `ssl` is imported only when it is needed, because it takes 3 MB.
+
+tls: `name` (of the server), `verify`, `ca`, `cert`, `key` (paths, "" for none).
+"""
+
+from __future__ import annotations
+
+import _thread
+import select
+import socket
+import time
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable
+
+    from ..loop import Loop
+    from ..protocol.plans import LogPlan
+    from .tls_connection import TlsConnection
+
+    Done = Callable[[TlsConnection | None, str], None]
+    """Called in the loop with the connection and "", or with None and the reason."""
+
+HANDSHAKE_S = 10.0
+_turns: dict[str, _thread.LockType] = {}
+"""By a server's name. Its handshakes take turns, so that it can keep only one processor busy."""
+
+
+def context(tls: LogPlan) -> ssl.SSLContext:
+    """Return a context like go-connections' client configuration: TLS 1.2 at least, and the given authority in addition
+    to the system's. Raises OSError (ssl.SSLError is one)."""
+    import ssl
+
+    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    made.minimum_version = ssl.TLSVersion.TLSv1_2
+    made.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would run inside a read
+    if not tls["verify"]:
+        made.check_hostname = False
+        made.verify_mode = ssl.CERT_NONE
+    else:
+        made.load_default_certs()
+        if tls["ca"]:
+            made.load_verify_locations(tls["ca"])
+    if tls["cert"]:
+        made.load_cert_chain(tls["cert"], tls["key"] or None)
+    return made
+
+
+def secure(loop: Loop, sock: socket.socket, tls: LogPlan, done: Done) -> None:
+    """Take a connected, non-blocking socket, and shake hands. `done` may be called before this function returns."""
+    try:
+        _Handshake(loop, sock, tls, done).begin()
+    except (OSError, RuntimeError) as error:  # the host has no descriptor or no thread left
+        sock.close()
+        done(None, str(error))
+
+
+class _Handshake:
+    """Runs in a thread, because crafted certificates take OpenSSL up to a minute before it checks any trust."""
+
+    def __init__(self, loop: Loop, sock: socket.socket, tls: LogPlan, done: Done) -> None:
+        self._loop, self._sock, self._tls, self._done = loop, sock, tls, done
+        self._turn = _turns.setdefault(tls["name"], _thread.allocate_lock())
+        self._deadline = time.monotonic() + HANDSHAKE_S
+        self._outcome: tuple[TlsConnection | None, str] = None, "the handshake has failed"
+
+    def begin(self) -> None:
+        """Raises OSError, RuntimeError. The sockets are then closed with this object."""
+        self._twin = self._sock.dup()  # the thread may close the original at any time
+        self._ours, self._theirs = socket.socketpair()  # the thread closes its end when it has finished
+        _thread.start_new_thread(self._work, ())
+        self._loop.watch(self._ours.fileno(), self._end)
+        self._loop.after(HANDSHAKE_S, self, self._cut)
+
+    def _cut(self) -> None:
+        """Wake the thread, whose time is over."""
+        try:
+            self._twin.shutdown(socket.SHUT_RDWR)
+        except OSError:
+            return
+
+    def _end(self, events: int) -> None:
+        self._loop.forget(self)
+        self._loop.unwatch(self._ours.fileno())
+        self._ours.close()
+        self._twin.close()
+        self._done(*self._outcome)
+
+    # ---- in the thread
+
+    def _work(self) -> None:
+        try:
+            from .tls_connection import TlsConnection
+
+            connection = TlsConnection(self._sock, context(self._tls), self._tls["name"])
+            waiting = select.poll()
+            while events := self._step(connection):
+                waiting.register(connection, events)
+                waiting.poll()
+            self._outcome = connection, ""
+        except (OSError, ValueError) as error:
+            self._outcome = None, str(error) if time.monotonic() < self._deadline else "the handshake timed out"
+        finally:
+            if self._outcome[0] is None:
+                self._sock.close()
+            self._theirs.close()
+
+    def _step(self, connection: TlsConnection) -> int:
+        """Return the events to wait for; 0 if the handshake is complete. Raises OSError."""
+        left_s = self._deadline - time.monotonic()
+        if left_s <= 0 or not self._turn.acquire(timeout=left_s):
+            raise TimeoutError
+        try:
+            connection.do_handshake()
+        except BlockingIOError:
+            return select.POLLOUT if connection.wants_write else select.POLLIN
+        finally:
+            self._turn.release()
+        return 0

@@ -1,0 +1,1 @@
+"""The messages between the engine, the supervisor and the copier."""

@@ -1,0 +1,157 @@
+"""Starts processes through another OCI runtime, waits for it, takes the processes over, and cleans up.
+
+external_runtime.py has the runtime's command line, and process_table.py tracks the processes afterwards.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from ..init.child import Stdio
+from . import external_runtime
+from .tracked_process import Process
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ..init.child import Settings
+    from ..protocol.plans import CheckpointPlan, ExecPlan, ForeignPlan
+    from .container_cgroups import Groups
+    from .engine_connections import Connection
+    from .process_table import ProcessTable
+
+
+class ForeignRuns:
+    """null: an open /dev/null."""
+
+    def __init__(self, exec_root: str, settings: Settings, null: int, groups: Groups, table: ProcessTable) -> None:
+        self._exec_root, self._settings, self._null = exec_root, settings, null
+        self._groups, self._table = groups, table
+        self._cleaning: dict[str, Callable[[], None] | None] = {}
+        """Containers whose last run the runtime is deleting, each with the start that waits for that."""
+        self._saving: dict[str, list[Callable[[str | None], None]]] = {}
+        """Containers whose checkpoint is in progress, each with the functions that wait for its end."""
+
+    def start(self, caller: tuple[Connection, int], fds: list[int], plan: ForeignPlan) -> None:
+        """Start a container's first process. `caller` gets the reply."""
+        container = plan["container_id"]
+        process = Process(container, "", plan["run"], plan["stdio"])
+        process.group, process.kills_group = plan["cgroup"], not plan["own_pid_namespace"]
+        bundle = process.bundle = external_runtime.Bundle(
+            self._exec_root, container, plan["runtime"], plan["runtime_flags"]
+        )
+        process.callers.append(caller)
+        netns = process.take_descriptors(fds)
+
+        verb, options = "run", ["--bundle", bundle.path]
+        if folder := plan.get("checkpoint"):
+            verb, options = "restore", options + bundle.criu_options(folder)
+
+        def begin() -> None:
+            try:
+                bundle.write(plan["config"])
+                self._groups.claim(container, plan["cgroup"])
+                self._run(process, bundle, verb, "init", options, plan, netns)
+            except OSError as error:
+                self._table.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
+
+        if container in self._cleaning:  # `delete --force` would kill the new run
+            self._table.enter(process)
+            self._cleaning[container] = begin
+        else:
+            begin()
+
+    def execute(self, caller: tuple[Connection, int], target: Process, plan: ExecPlan) -> None:
+        """Start an additional process."""
+        assert target.bundle is not None
+        process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
+        process.bundle, process.callers = target.bundle, [caller]
+        document = f"{target.bundle.path}/{process.exec_id}.json"
+        with open(document, "wb") as file:
+            file.write(plan["document"])
+        self._run(process, target.bundle, "exec", process.exec_id, ["--process", document], None, -1)
+
+    def checkpoint(self, plan: CheckpointPlan, done: Callable[[str | None], None]) -> None:
+        """Save a container's processes. `done` gets None, or the log of a failure. Idempotent. Raises OSError."""
+        container = plan["container_id"]
+        if container not in self._saving:
+            if os.path.isdir(plan["path"]):
+                done(None)
+                return
+            self._save(plan)
+        self._saving.setdefault(container, []).append(done)
+
+    def _save(self, plan: CheckpointPlan) -> None:
+        process = self._table.find(plan["container_id"])
+        if process is None or process.run != plan["run"] or (bundle := process.bundle) is None:
+            raise ProcessLookupError(3, "the container does not run with an OCI runtime")
+
+        def ended(status: int) -> None:
+            log = bundle.complaint("dump") + bundle.criu_errors("dump")
+            for waiting in self._saving.pop(process.id):
+                waiting(log if status else None)
+
+        bundle.forget("dump")
+        command, stdio = bundle.checkpoint_command(plan), Stdio(self._null, self._null, self._null)
+        with open(f"/proc/{process.pid}/ns/net", "rb") as netns:
+            pid = external_runtime.fork_runtime(command, stdio, self._settings, bundle, None, netns.fileno())
+        self._table.helpers[pid] = ended
+
+    def clean(self, bundle: external_runtime.Bundle) -> None:
+        if bundle.container_id in self._saving:  # the runtime still uses its state
+            self._cleaning[bundle.container_id] = None
+            self._saving[bundle.container_id].append(lambda log: self.clean(bundle))
+            return
+        stdio = Stdio(self._null, self._null, self._null)
+        pid = external_runtime.fork_runtime(bundle.delete_command(), stdio, self._settings, bundle, None, -1)
+        self._table.helpers[pid] = lambda status: self._cleaned(bundle)
+        self._cleaning.setdefault(bundle.container_id)
+
+    def _cleaned(self, bundle: external_runtime.Bundle) -> None:
+        (self._cleaning.pop(bundle.container_id) or bundle.remove)()
+
+    def _run(
+        self,
+        process: Process,
+        bundle: external_runtime.Bundle,
+        verb: str,
+        tag: str,
+        options: list[str],
+        plan: ForeignPlan | None,
+        netns_fd: int,
+    ) -> None:
+        """Fork the runtime. Its exit is evaluated when it is reaped."""
+        tty = process.shape["tty"]
+        command = bundle.command(verb, tag, *options, terminal=tty)
+        theirs: list[int] = []
+        try:
+            console = bundle.console(tag) if tty else None
+            stdio = process.open_stdio(self._null, theirs)
+            pid = external_runtime.fork_runtime(command, stdio, self._settings, bundle, plan, netns_fd)
+        except BaseException:
+            process.close()
+            if not process.exec_id:
+                self._groups.discard(process.id)
+            raise
+        finally:
+            for fd in theirs:
+                os.close(fd)
+        self._table.enter(process)
+        self._table.helpers[pid] = lambda status: self._on_end(process, bundle, tag, console, status)
+
+    def _on_end(
+        self, process: Process, bundle: external_runtime.Bundle, tag: str, console: socket.socket | None, status: int
+    ) -> None:
+        if console is not None:
+            process.master = external_runtime.received_master(console)
+            console.close()
+        process.pid = 0 if status else bundle.pid(tag)
+        if process.pid:
+            self._table.adopt(process)
+        else:
+            log = bundle.complaint(tag) + bundle.criu_errors("restore")
+            self._table.fail(process, "runtime log: " + log, 0, 0, reaped=True)
+        if process.exec_id:
+            bundle.forget(tag)

@@ -1,0 +1,1 @@
+"""State that is derived from the log, and its snapshots on disk. All of it can be rebuilt."""

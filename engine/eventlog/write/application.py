@@ -1,0 +1,445 @@
+"""Executes commands: decides on the newest state, appends the events in one transaction (group commit), then updates
+projections and wakes subscribers, in that order.
+
+Owns: deciding, the order of updates after a commit, reading the log, and checkpoints of derived state.
+Does not know: what a command means, how events become durable (committer.py), the kernel, HTTP.
+
+`execute` decides at once, without awaiting, on *pending* folds: the committed ones, overlaid with those of calls that
+wait for their commit (writer.py). `follow` takes events that another node decided. Everything after the commit is
+synchronous and in order: folds, projections, pump, callers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+import trio
+
+from engine.aggregates.decider import Cause, Command, Decider, Recorded
+from engine.aggregates.system import segment
+from engine.clock import Clock
+from engine.concurrency.bulkhead import run_forever
+from engine.errors import PortError, Rejected
+from engine.eventlog.archive import records
+from engine.eventlog.archive.segment import Row
+from engine.eventlog.archive.store import Archive, SegmentEntry
+from engine.eventlog.codec import EventCodec
+from engine.eventlog.derived.folds import Fold, Folds, kind_of
+from engine.eventlog.derived.snapshots import Checkpoints
+from engine.eventlog.derived.view_store import Checkpoint, Head
+from engine.eventlog.disk_space import require_room
+from engine.eventlog.mapper import EventMapper
+from engine.eventlog.pump import Pump, position_before
+from engine.eventlog.sqlite import create_private
+from engine.eventlog.upcasters import UPCASTERS, Upcasters
+from engine.eventlog.write.committer import Committer, LocalCommitter
+from engine.eventlog.write.housekeeper import Housekeeper
+from engine.eventlog.write.log_file import LogFile
+from engine.eventlog.write.recorder import LogRecorder
+from engine.eventlog.write.store import LogStore, damage_reported
+from engine.eventlog.write.writer import Call, Commits, Group, GroupWriter
+from engine.projections.base import Projection
+from engine.projections.dispatcher import ProjectionDispatcher
+
+S = TypeVar("S")
+_LOGGER = logging.getLogger("ishmael.log")
+_FIRST = itemgetter(0)
+_KEEPER = Cause(actor="reactor:archive", correlation="archive")
+MakeCommitter = Callable[[LogRecorder, LogFile], Committer]
+
+
+class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Sizes and limits of the log.
+
+    folds: committed states kept in memory. snapshot_from: a stream with this many events gets a state snapshot at each
+    checkpoint after a change. checkpoint_events, checkpoint_s: a checkpoint is due after this many events, or this long
+    after the first. queue_calls: calls that may wait for the disk; more calls wait before they decide. queue_bytes: a
+    group with this many bytes takes no more calls; 0 for no limit. inline_events, inline_s: a group of at most this
+    many events is written on the event loop, as long as commits take less than this time.
+    """
+
+    folds: int = 2048
+    snapshot_from: int = 32
+    checkpoint_events: int = 4096
+    checkpoint_s: float = 60.0
+    queue_calls: int = 1024
+    queue_bytes: int = 0
+    inline_events: int = 64
+    inline_s: float = 0.003
+
+
+class LogStorage(msgspec.Struct, frozen=True, kw_only=True):
+    """How a log is stored, and how its events become durable: on the node's own disk, or in a cluster by agreement."""
+
+    recorder: type[LogRecorder] = LogRecorder
+    make_committer: MakeCommitter = LocalCommitter
+
+
+class Committed(msgspec.Struct, frozen=True, kw_only=True):
+    """The events that a call appended, which are on disk now. position: of the last one, or the end of the log if there
+    are none."""
+
+    recorded: tuple[Recorded, ...]
+    position: int
+
+
+class Application:
+    """The log with its folds, projections and pump. Use inside `async with application.running():`."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        deciders: Sequence[Decider[Any]],
+        clock: Clock,
+        projections: Sequence[Projection] = (),
+        upcasters: Upcasters = UPCASTERS,
+        options: LogOptions = LogOptions(),  # noqa: B008 - a frozen value
+        storage: LogStorage = LogStorage(),  # noqa: B008 - a frozen value
+    ) -> None:
+        self._path = directory / "events.db"
+        # The log also records changes of its own archive.
+        self._deciders = {decider.name: decider for decider in (segment.DECIDER, *deciders)}
+        self._by_command = {command: decider for decider in self._deciders.values() for command in decider.commands}
+        self._clock = clock
+        self._dispatcher = ProjectionDispatcher(projections)
+        self._options = options
+        codec = EventCodec((event for decider in self._deciders.values() for event in decider.events), upcasters)
+        self._mapper = EventMapper(codec)
+        self._checkpoints = Checkpoints(
+            directory / "views.db",
+            deciders=self._deciders,
+            projections=projections,
+            snapshot_from=options.snapshot_from,
+        )
+        self._store: LogStore | None = None
+        self._storage = storage
+        self._recorder: LogRecorder  # set by _open, like the next four
+        self._file: LogFile
+        self._committer: Committer
+        self._writer: GroupWriter
+        self._housekeeper: Housekeeper
+        self._opened = False
+        self._limiter = trio.CapacityLimiter(2)
+        self._folds = Folds(
+            self._deciders,
+            capacity=options.folds,
+            load_known=self._known,
+            load_snapshot=self._checkpoints.load_snapshot,
+            load_tail=self.history,
+            long_load=self._checkpoints.remember,
+        )
+        self.pump = Pump(read=self.read, fold=self._folds.get, ended=self._folds.ended, limiter=self._limiter)
+        """Follows committed events: `subscribe(after)`, `until(decider, key, predicate)`."""
+        self._pending: dict[str, Fold] = {}
+        self._decided = 0  # the position of the last event that was decided
+        self._closing = False
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Application]:
+        """Open the log, bring projections to its end, and write until the block is left. Then commit what waits and
+        save a checkpoint. Raises PortError if the log cannot be used."""
+        failure: Exception | None = None
+        try:
+            await trio.to_thread.run_sync(self._open, limiter=self._limiter)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._writer.run, name="log writer")
+                run_forever(nursery, "log housekeeper", self._housekeeper.run)
+                try:
+                    yield self
+                except Exception as error:
+                    failure = error  # Raised again below, outside the nursery's exception group.
+                finally:
+                    self._closing = True
+                    self._file.close()
+                    self._writer.close()
+                    self._housekeeper.close()
+            if failure is not None:
+                raise failure
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(self._close, limiter=self._limiter)
+
+    def _open(self) -> None:
+        require_room(self._path)
+        create_private(self._path)
+        with damage_reported():
+            self._store = LogStore(self._path, self._mapper, self._storage.recorder)
+            self._recorder = self._store.log_recorder
+            self._recorder.open()
+            self._checkpoints.open(
+                self._folds,
+                self._recorder.archive,
+                head=self._recorder.position,
+                codec=self._mapper.codec,
+                batches=self._recorder.batches,
+                seal_at=self._recorder.seal_at,
+            )
+        self.pump.position = self._decided = self._recorder.position
+        options = self._options
+        self._file = LogFile(self._recorder, inline_events=options.inline_events, inline_s=options.inline_s)
+        self._committer = self._storage.make_committer(self._recorder, self._file)
+        self._writer = GroupWriter(
+            self._committer,
+            publish=self._publish,
+            undo=self._forget_pending,
+            calls_max=options.queue_calls,
+            bytes_max=options.queue_bytes,
+        )
+        self._housekeeper = Housekeeper(
+            self._file,
+            self._checkpoints,
+            events_max=options.checkpoint_events,
+            delay_s=options.checkpoint_s,
+            checkpoint=self.checkpoint,
+            limiter=self._limiter,
+        )
+        self._opened = True
+
+    def _close(self) -> None:
+        """Also called after an `_open` that failed."""
+        try:
+            # A projection that failed during a commit must not be saved.
+            settled = self._opened and self._recorder.position == self.position
+            if settled and (self.position != self._checkpoints.position or self._checkpoints.has_due):
+                self._save(self._derived_state())
+        finally:
+            self._checkpoints.close()
+            if self._store is not None:
+                self._store.log_recorder.close()
+                self._store.close()
+
+    # -- commands ------------------------------------------------------------------------------------------------------
+
+    async def execute(
+        self, *commands: Command, cause: Cause, term: int | None = None, segments: Sequence[SegmentEntry] = ()
+    ) -> Committed:
+        """Decide all commands in order, and append their events as one transaction, or none of them.
+
+        Returns when the events are on disk and in all projections. Raises Rejected if a rule refuses a command, and
+        PortError DISK_FULL or SYSTEM if the log cannot be written; nothing was appended then. The events that a refusal
+        depends on are on disk when it is raised, so that the client sees the reason. Cancelling a waiting caller does
+        not undo the decision.
+        term: in a cluster's log, decide only while this node leads in that term.
+        segments: entries of the archive's manifest, for the same transaction.
+        """
+        if self._writer.full:
+            await self._writer.wait_for_room()
+        while True:
+            if (refusal := self._committer.refusal(term)) is not None:
+                raise refusal
+            try:
+                call = self._decide(commands, cause)
+                break
+            except Rejected:
+                if await self._refusal_stands(commands):
+                    raise
+        call.segments = segments
+        if call.shown:
+            self._decided += len(call.shown)
+            self._pending.update(call.written)
+            basis: Group | None = self._writer.add(call)
+        else:
+            basis = self._writer.latest_on(call.folds)
+        if basis is None:
+            await trio.lowlevel.checkpoint()
+        else:
+            await basis.done.wait()
+            if basis.error is not None:
+                raise basis.error.again() from basis.error
+        recorded = tuple(map(_FIRST, call.shown))
+        return Committed(recorded=recorded, position=recorded[-1].position if recorded else self.position)
+
+    async def flush(self) -> None:
+        """Return when every call that has been decided so far is in the projections, or has failed."""
+        if (group := self._writer.latest) is not None:
+            await group.done.wait()
+
+    async def _refusal_stands(self, commands: Sequence[Command]) -> bool:
+        """Wait until the events on which a refusal depends are durable. Return False if they were not appended."""
+        basis = self._writer.latest_on([self._by_command[type(command)].stream(command.key) for command in commands])
+        if basis is not None:
+            await basis.done.wait()
+        return basis is None or basis.error is None
+
+    def _decide(self, commands: Sequence[Command], cause: Cause) -> Call:
+        """Return the events of all commands. Works on its own copies of the folds, so Rejected changes nothing."""
+        assert not self._closing, "the application is closed"
+        call = Call()
+        time_ns = self._clock.now_ns()
+        position = self._decided
+        for command in commands:
+            decider = self._by_command[type(command)]
+            stream = decider.stream(command.key)
+            fold = call.folds.get(stream) or self._newest(stream, begins=command.BEGINS)
+            for event in decider.decide(fold.state, command):
+                fold = call.written[stream] = Fold(decider.evolve(fold.state, event), fold.version + 1)
+                position += 1
+                recorded = Recorded(
+                    position=position, stream=stream, version=fold.version, time_ns=time_ns, cause=cause, event=event
+                )
+                call.shown.append((recorded, fold.state))
+                # Encoded before the call is queued, so that an event that cannot be stored fails only its own call.
+                call.stored.append(self._mapper.to_stored_event(recorded))
+            call.folds[stream] = fold
+        return call
+
+    def _newest(self, stream: str, *, begins: bool = False) -> Fold:
+        return self._pending.get(stream) or self._folds.get(stream, begins=begins)
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    @property
+    def commits(self) -> Commits:
+        return self._writer.commits
+
+    @property
+    def position(self) -> int:
+        """The last position that is on disk and in all projections."""
+        return self.pump.position
+
+    def state(self, decider: Decider[S], key: str) -> S:
+        """Return the committed state of a stream; the initial state for an unknown key."""
+        state: S = self._folds.get(decider.stream(key)).state
+        return state
+
+    def newest(self, decider: Decider[S], key: str) -> S:
+        """Return the state on which the next command is decided, including events that wait for the disk. Used to
+        compose transactions: commands that are passed to `execute` without an `await` in between are decided on the
+        same state."""
+        state: S = self._newest(decider.stream(key)).state
+        return state
+
+    def live(self, decider: Decider[Any]) -> tuple[str, ...]:
+        """Return the keys of all streams of an aggregate that have begun and not ended, sorted."""
+        return self._checkpoints.live(decider.name)
+
+    @property
+    def restored(self) -> Mapping[str, int]:
+        """The position at which each projection was restored at this start; 0 if it was folded from the beginning."""
+        return self._checkpoints.restored
+
+    def read(self, after: int, limit: int) -> list[Recorded]:
+        """Return up to `limit` committed events after a position, in order. Blocks (about 6 us per event)."""
+        return [self._recorded(row) for row in self._recorder.rows_after(after, limit)]
+
+    def history(self, stream: str, after_version: int = 0) -> list[Recorded]:
+        """Return all committed events of a stream after a version, in order. Blocks."""
+        return [self._recorded(row) for row in self._recorder.rows_of(stream, after_version)]
+
+    @property
+    def archive(self) -> Archive:
+        """The sealed segments of the log."""
+        return self._recorder.archive
+
+    async def add_segment(self, *segments: SegmentEntry) -> None:
+        """Add segments to the manifest. From then on, their positions are read from them. The same commit has an event
+        that records the change. One call at a time. Raises PortError."""
+        if self._closing:
+            raise PortError("seal history", "the log is being closed")
+        archive = self.archive
+        wanted = records.records(archive.segments, segments, recorded=archive.recorded)
+        await self.execute(*wanted, cause=_KEEPER, segments=segments)
+
+    async def delete_sealed_rows(self) -> bool:
+        """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises PortError."""
+        return await self._file.run(self._recorder.delete_sealed_rows)
+
+    def position_before(self, time_ns: int) -> int:
+        """Return the last position before a time, 0 if there is none. Assumes that the clock was never set back.
+        Blocks."""
+        return position_before(self.read, self.position, time_ns)
+
+    def _known(self, stream: str) -> Fold | None:
+        """Return the fold of a stream that a projection keeps: only the version is read from the log, not all
+        events."""
+        state = self._checkpoints.known_state(stream)
+        return Fold(state, self._recorder.last_version(stream)) if state is not None else None
+
+    def _recorded(self, row: Row) -> Recorded:
+        position, stream, version, topic, state = row
+        time_ns, cause, event = self._mapper.codec.decode(topic, state)
+        return Recorded(position=position, stream=stream, version=version, time_ns=time_ns, cause=cause, event=event)
+
+    # -- after a commit ------------------------------------------------------------------------------------------------
+
+    def follow(self, rows: Sequence[tuple[str, int, str, bytes]], show: Callable[[], None]) -> None:
+        """Take committed events that another node decided: (stream, version, name, data) of each, in order. `show`
+        makes them visible to readers of the log. It is called after the folds that they change are loaded."""
+        call, position = Call(), self.position
+        for stream, version, topic, state in rows:
+            position += 1
+            recorded = self._recorded((position, stream, version, topic, state))
+            fold = call.written.get(stream) or self._folds.get(stream, begins=version == 1)
+            assert version == fold.version + 1, f"{stream} has version {fold.version}, and its next event {version}"
+            decider = self._deciders[recorded.kind]
+            fold = call.written[stream] = Fold(decider.evolve(fold.state, recorded.event), version)
+            call.shown.append((recorded, fold.state))
+        show()
+        self._publish(Group(call))
+
+    def abandon_queue(self, error: PortError) -> None:
+        """This node may no longer decide. Calls that were decided but not passed to the committer fail with this error;
+        nothing of them was appended."""
+        self._writer.refuse_queue(error)
+        self._decided = self.position
+        self._pending.clear()
+
+    def _publish(self, group: Group) -> None:
+        """All steps after the commit, in order, without awaiting."""
+        shown = [each for call in group.calls for each in call.shown]
+        position = shown[-1][0].position
+        assert position == self._recorder.position, "events are not where they were decided to be"
+        if self._decided < position:
+            self._decided = position
+        for call in group.calls:
+            for stream, fold in call.written.items():
+                self._settle(stream, fold)
+        for recorded, state in shown:
+            self._dispatcher.dispatch(recorded, state)
+        self.pump.publish(shown)
+        self._housekeeper.note(position)
+
+    def _settle(self, stream: str, fold: Fold) -> None:
+        """A pending fold is now committed."""
+        kind = kind_of(stream)
+        ended = self._deciders[kind].terminal(fold.state)
+        self._folds.put(stream, fold, ended=ended)
+        if self._pending.get(stream) is fold:
+            del self._pending[stream]
+        self._checkpoints.note(kind, stream, fold, ended=ended)
+
+    def _forget_pending(self) -> None:
+        """The waiting events were not appended, so the next command must be decided on the committed state."""
+        assert self._recorder.position == self.position, "a failed commit is in the log: only a restart can tell"
+        self._decided = self.position
+        self._pending.clear()
+        self._folds.clear()
+
+    # -- derived state -------------------------------------------------------------------------------------------------
+
+    async def checkpoint(self) -> None:
+        """Save projections and state snapshots to views.db now. If that fails, only the next start takes longer."""
+        await trio.to_thread.run_sync(self._save, self._derived_state(), limiter=self._limiter)
+
+    def _derived_state(self) -> Checkpoint:
+        seal = self._recorder.seal_at(self.position)
+        assert seal is not None, "the log's head is not the end of a commit"
+        return self._checkpoints.take(Head(position=self.position, seal=seal))
+
+    def _save(self, checkpoint: Checkpoint) -> None:
+        try:
+            self._recorder.confirm(checkpoint.head.position)
+        except PortError as error:
+            _LOGGER.warning("derived state is not checkpointed, the next start takes longer: %s", error)
+            return
+        self._checkpoints.save(checkpoint)
+        self._file.copy()

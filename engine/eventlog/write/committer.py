@@ -1,0 +1,55 @@
+"""The commit port: makes a group of events durable.
+
+`LocalCommitter` is for a node's own log, which needs only the disk. For the log of a cluster, the Raft node is the
+committer (engine/raft/cluster_log.py). Does not know: what events mean, who waits for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+from engine.errors import PortError
+from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.mapper import Stored
+from engine.eventlog.write.log_file import LogFile
+from engine.eventlog.write.recorder import LogRecorder
+
+Settle = Callable[[PortError | None], None]
+"""Called once with a group's outcome, in the order of the log: None if its events were appended, else the error."""
+
+
+class Committer(Protocol):
+    """Commits one group at a time."""
+
+    async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
+        """Make the events durable at the log's next positions. `settle` is called before later events are applied.
+        segments: new entries of the archive's manifest, written in the same transaction."""
+        ...
+
+    def refusal(self, term: int | None) -> PortError | None:
+        """Return why this node may not decide now, or None if it may. term: only the leader of that term may decide."""
+        ...
+
+
+class LocalCommitter:
+    """A node's own log: an event is committed when it is on the node's disk."""
+
+    def __init__(self, recorder: LogRecorder, file: LogFile) -> None:
+        self._recorder = recorder
+        self._file = file
+
+    async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
+        try:
+            insert = self._recorder.insert_events
+            await self._file.write(partial(insert, segments=segments) if segments else insert, events, len(events))
+        except PortError as error:
+            settle(error)
+            return
+        settle(None)
+        if self._file.wants_rewind:
+            await self._file.restart_wal()
+
+    def refusal(self, term: int | None) -> PortError | None:
+        return None

@@ -1,0 +1,67 @@
+"""Saves checkpoints and copies the write-ahead log in the background.
+
+Owns: the thresholds for both. Does not know: the contents of a checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from engine.eventlog.derived.snapshots import Checkpoints
+from engine.eventlog.write.log_file import LogFile
+
+
+class Housekeeper:
+    """events_max, delay_s: a checkpoint is due after this many events, or this long after the first. checkpoint: saves
+    one, and also copies pages."""
+
+    def __init__(
+        self,
+        file: LogFile,
+        checkpoints: Checkpoints,
+        *,
+        events_max: int,
+        delay_s: float,
+        checkpoint: Callable[[], Awaitable[None]],
+        limiter: trio.CapacityLimiter,
+    ) -> None:
+        self._file = file
+        self._events_max = events_max
+        self._delay_s = delay_s
+        self._checkpoints = checkpoints
+        self._position = 0
+        self._checkpoint = checkpoint
+        self._limiter = limiter
+        self._dirty = trio.Event()
+        self._urgent = trio.Event()
+        self._closing = False
+
+    def note(self, position: int) -> None:
+        """Events up to this position were published."""
+        self._position = position
+        self._dirty.set()
+        if position - self._checkpoints.position >= self._events_max or self._file.wants_copy:
+            self._urgent.set()
+
+    def close(self) -> None:
+        self._closing = True
+        self._dirty.set()
+        self._urgent.set()
+
+    async def run(self) -> None:
+        """Run until `close`."""
+        while not self._closing:
+            await self._dirty.wait()
+            self._dirty = trio.Event()
+            with trio.move_on_after(self._delay_s) as waiting:
+                await self._urgent.wait()
+            self._urgent = trio.Event()
+            self._file.note_copy()
+            if self._closing:
+                return
+            if self._position - self._checkpoints.position >= self._events_max or waiting.cancelled_caught:
+                await self._checkpoint()
+            else:
+                await trio.to_thread.run_sync(self._file.copy, limiter=self._limiter)

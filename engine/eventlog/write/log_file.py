@@ -1,0 +1,150 @@
+"""Access to the log's file for writing: one writer at a time, on the event loop or in a thread, and the size of
+SQLite's write-ahead log.
+
+From time to time the pages of the write-ahead log are copied to the main file, and SQLite writes it from its beginning
+again. Does not know: what is written.
+
+A small group is written on the event loop while the disk is fast (0.38 ms, instead of 0.56 ms through a thread).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Any, TypeVar
+
+import trio
+
+from engine.errors import PortError
+from engine.eventlog.write.recorder import LogRecorder
+
+WAL_COMMITS = 1024
+"""After this many commits, the pages of the write-ahead log (about 16 KiB per commit) are copied to the main file.
+After twice as many, the write-ahead log is restarted."""
+
+JOB_COMMITS = 32
+"""A job counts as this many commits: 256 deleted rows change about a hundred pages."""
+
+_LOGGER = logging.getLogger("ishmael.log")
+T = TypeVar("T")
+
+
+class LogFile:
+    """inline_events, inline_s: see LogOptions."""
+
+    def __init__(self, recorder: LogRecorder, *, inline_events: int, inline_s: float) -> None:
+        self._recorder = recorder
+        self._inline_events = inline_events
+        self._inline_s = inline_s
+        # A limiter of its own, so that the writer never waits for a checkpoint or a long read.
+        self._limiter = trio.CapacityLimiter(1)
+        # Not a trio.Lock, which would make a commit 5 % slower.
+        self._busy = False
+        self._waiting = 0
+        self._free = trio.Event()
+        self._write_s = 0.0
+        self._commits = 0  # since the write-ahead log was restarted
+        self._copied = 0  # how many of these commits had their pages copied
+        self._rewind_at = 2 * WAL_COMMITS
+        self._closed = False
+
+    async def write(self, verb: Callable[[Any], object], group: Any, events: int) -> None:
+        """Append a group of this many events with a blocking function, when no other write is in progress. Raises what
+        the function raises."""
+        if self._busy:
+            await self._wait()
+        self._busy = True
+        try:
+            began = time.monotonic()
+            if events <= self._inline_events and self._write_s < self._inline_s:
+                verb(group)
+            else:
+                await trio.to_thread.run_sync(verb, group, limiter=self._limiter)
+            # A moving average decides where the next group is written, so that one slow fsync changes little.
+            self._write_s += (time.monotonic() - began - self._write_s) / 8
+        finally:
+            self._busy = False
+            if self._waiting:
+                self._wake()
+        # A large group has as many pages as several small ones. Otherwise 64 writers would make the write-ahead log 600
+        # MB long.
+        self._commits += 1 + events // 16
+
+    async def _wait(self) -> None:
+        self._waiting += 1
+        try:
+            while self._busy:
+                await self._free.wait()
+        finally:
+            self._waiting -= 1
+
+    def _wake(self) -> None:
+        self._free.set()
+        self._free = trio.Event()
+
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        if self._busy:
+            await self._wait()
+        self._busy = True
+        try:
+            yield
+        finally:
+            self._busy = False
+            self._wake()
+
+    async def run(self, job: Callable[[], T]) -> T:
+        """Run another blocking function on the writer's connection, between two groups. Raises PortError, also while
+        the log is being closed."""
+        async with self._turn():
+            if self._closed:
+                raise PortError("seal history", "the log is being closed")
+            result = await trio.to_thread.run_sync(job, limiter=self._limiter)
+            # Deleting rows fills the write-ahead log as commits do, even if there are no commits.
+            self._commits += JOB_COMMITS
+        if self.wants_rewind:
+            await self.restart_wal()
+        return result
+
+    def close(self) -> None:
+        """Refuse further jobs. Waiting groups are still written."""
+        self._closed = True
+
+    # -- the write-ahead log -------------------------------------------------------------------------------------------
+
+    @property
+    def wants_copy(self) -> bool:
+        """Whether `copy` is due."""
+        return self._commits - self._copied >= WAL_COMMITS
+
+    def note_copy(self) -> None:
+        """Record that `copy` begins now."""
+        self._copied = self._commits
+
+    def copy(self) -> None:
+        """Copy committed pages to the main file. Blocking; any thread, concurrent with the writer."""
+        try:
+            self._recorder.checkpoint()
+        except PortError as error:
+            _LOGGER.warning("cannot copy the write-ahead log: %s", error)
+
+    @property
+    def wants_rewind(self) -> bool:
+        """Whether `restart_wal` is due. Checked after each group."""
+        return self._commits >= self._rewind_at
+
+    async def restart_wal(self) -> None:
+        """Restart the write-ahead log when no write is in progress."""
+        async with self._turn():
+            try:
+                done = await trio.to_thread.run_sync(self._recorder.restart_wal, limiter=self._limiter)
+            except PortError as error:
+                _LOGGER.warning("cannot restart the write-ahead log, it keeps growing: %s", error)
+                done = True
+        if done:
+            self._commits = self._copied = 0
+            self._rewind_at = 2 * WAL_COMMITS
+        else:
+            self._rewind_at = self._commits + WAL_COMMITS // 8

@@ -1,0 +1,180 @@
+"""Groups calls and commits their events together (group commit). Calls wait here until their events are durable.
+
+Does not know: how calls are decided, how a group becomes durable, what is published afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import trio
+
+from engine.aggregates.decider import Recorded
+from engine.errors import PortError
+from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.derived.folds import Fold
+from engine.eventlog.mapper import Stored
+from engine.eventlog.write.committer import Committer
+
+
+class Call:
+    """One `execute` between its decision and its commit."""
+
+    __slots__ = ("folds", "segments", "shown", "stored", "written")
+
+    def __init__(self) -> None:
+        self.shown: list[tuple[Recorded, Any]] = []  # each event with the state of its stream after it
+        self.stored: list[Stored] = []
+        self.segments: Sequence[SegmentEntry] = ()  # new entries of the archive's manifest
+        self.folds: dict[str, Fold] = {}  # the state after this call of each stream that it read
+        self.written: dict[str, Fold] = {}  # the state after this call of each stream that it appends to
+
+
+class Group:
+    """Calls that are committed together, in their order, and the event that all of them wait for."""
+
+    __slots__ = ("calls", "done", "error", "size")
+
+    def __init__(self, *calls: Call) -> None:
+        self.calls = list(calls)
+        self.size = 0  # in bytes, if there is a limit
+        self.done = trio.Event()
+        self.error: PortError | None = None
+
+    def __len__(self) -> int:
+        return len(self.calls)
+
+    def wrote(self, streams: Iterable[str]) -> bool:
+        """Whether the group appends to one of the streams."""
+        return any(not call.written.keys().isdisjoint(streams) for call in self.calls)
+
+    def fail(self, error: PortError) -> None:
+        self.error = error
+        self.done.set()
+
+
+class Commits:
+    """How commits fare. observers: called with the seconds of each. failure: of the last one, "" if it succeeded."""
+
+    def __init__(self) -> None:
+        self.observers: list[Callable[[float], None]] = []
+        self.failure = ""
+
+
+class GroupWriter:
+    """calls_max, bytes_max: a full group takes no more calls; 0 bytes for no limit. publish: called for each durable
+    group; must not await. undo: called when a group was not appended, and the calls after it failed too."""
+
+    def __init__(
+        self,
+        committer: Committer,
+        *,
+        publish: Callable[[Group], None],
+        undo: Callable[[], None],
+        calls_max: int,
+        bytes_max: int = 0,
+    ) -> None:
+        self._committer = committer
+        self._publish = publish
+        self._undo = undo
+        self._calls_max = calls_max
+        self._bytes_max = bytes_max
+        self._nothing = Group()
+        self._queue = Group()
+        self._in_flight = self._nothing
+        self._wake = trio.Event()
+        self._room: trio.Event | None = None  # set while a caller waits for it
+        self._closing = False
+        self.commits = Commits()
+
+    @property
+    def busy(self) -> bool:
+        """Whether any call waits."""
+        return bool(self._queue or self._in_flight)
+
+    @property
+    def full(self) -> bool:
+        return len(self._queue.calls) >= self._calls_max or 0 < self._bytes_max <= self._queue.size
+
+    async def wait_for_room(self) -> None:
+        while self.full:
+            if self._room is None:
+                self._room = trio.Event()
+            await self._room.wait()
+
+    def add(self, call: Call) -> Group:
+        """Add a call. Returns the group that it is committed with."""
+        self._queue.calls.append(call)
+        if self._bytes_max:
+            self._queue.size += sum(len(event.state) for event in call.stored)
+        if len(self._queue.calls) == 1:
+            self._wake.set()
+        return self._queue
+
+    def latest_on(self, streams: Iterable[str]) -> Group | None:
+        """Return the last waiting group that writes to one of the streams: decisions on these streams depend on it."""
+        return next((group for group in (self._queue, self._in_flight) if group.wrote(streams)), None)
+
+    @property
+    def latest(self) -> Group | None:
+        """The last group that waits, if any does."""
+        return self._queue or self._in_flight or None
+
+    def refuse_queue(self, error: PortError) -> None:
+        """Fail the calls that were not passed to the committer. Nothing of them was appended."""
+        queue, self._queue = self._queue, Group()
+        queue.fail(error)
+        self._make_room()
+
+    def close(self) -> None:
+        """Make `run` return when all waiting calls are finished."""
+        self._closing = True
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Commit groups until `close`."""
+        # Shielded, so that calls from shielded cleanup code are still committed while the engine is being cancelled.
+        with trio.CancelScope(shield=True):
+            while True:
+                await self._wake.wait()
+                self._wake = trio.Event()
+                # Let other tasks run first, because a commit on the event loop blocks all of them for as long as the
+                # disk takes.
+                await trio.lowlevel.cancel_shielded_checkpoint()
+                while self._queue.calls:
+                    await self._commit_group()
+                if self._closing:
+                    return
+
+    async def _commit_group(self) -> None:
+        group, self._queue = self._queue, Group()
+        self._in_flight = group
+        self._make_room()
+        stored = [event for call in group.calls for event in call.stored]
+        segments = [each for call in group.calls for each in call.segments]
+        observers = tuple(self.commits.observers)
+        began = trio.current_time() if observers else 0.0
+        await self._committer.commit(stored, partial(self._settle, group), segments)
+        self.commits.failure = "" if group.error is None else group.error.message
+        for observe in observers:
+            observe(trio.current_time() - began)
+        if group.error is None:
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    def _make_room(self) -> None:
+        if self._room is not None:
+            self._room.set()
+            self._room = None
+
+    def _settle(self, group: Group, error: PortError | None) -> None:
+        self._in_flight = self._nothing
+        if error is None:
+            self._publish(group)
+            group.done.set()
+            return
+        # Nothing of these calls was appended, and later calls were decided on events that do not exist.
+        group.fail(error)
+        self.refuse_queue(error)
+        self._undo()

@@ -1,0 +1,1 @@
+"""Go's formats and their error messages, which Docker's clients rely on. Pure."""

@@ -1,0 +1,1 @@
+"""BuildKit's build graph (LLB): its operations, cache keys and source policies. Pure."""

@@ -1,0 +1,1 @@
+"""Use cases without HTTP. Routes, reactors and the builder call them."""

@@ -1,0 +1,1 @@
+"""Operations on containers, and what a container's process needs to run."""

@@ -1,0 +1,123 @@
+"""DNS names on networks: the zones of the resolver, and which container can query which.
+
+Owns: updating a network's zone when its endpoints or their names change, and serving containers on user-defined
+networks.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+
+from engine.aggregates.catalog import NETWORK
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Recorded
+from engine.aggregates.network.network import NetworkState
+from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
+from engine.aggregates.values.container.links import parse_link
+from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.concurrency.bulkhead import Bulkhead
+from engine.drivers.interfaces.network import NameRecord, OwnNames
+from engine.operations.container.networking.joins import name_records
+from engine.operations.context import ReactorContext, follow_log
+
+
+class Names:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._sandboxes = context.ports.sandboxes
+        self._resolver = context.ports.resolver
+        self._shared: Mapping[NetworkID, tuple[NameRecord, ...]] = {}
+        self._dns = context.config.dns
+        """The engine's `--dns`, which has priority."""
+
+    async def follow(self, after: int) -> None:
+        """Keep every zone up to date."""
+        for network in self._context.views.networks:
+            with Bulkhead("names").contain():
+                self.publish(network)
+        await follow_log(self._context, "names", after, "network", handle=self._follow)
+
+    def _follow(self, recorded: Recorded) -> None:
+        network = self._context.application.state(NETWORK, recorded.key)
+        self.publish(network)
+
+    def publish(self, network: NetworkState) -> None:
+        if network.user_defined:
+            containers = self._context.views.containers
+            owners = {key: state for key in network.endpoints if (state := containers.get(key)) is not None}
+            self._resolver.publish(network.network_id, name_records(network, owners))
+
+    def renamed(self, state: ContainerState) -> None:
+        for network in self._context.views.networks:
+            if state.container_id in network.endpoints:
+                self.publish(network)
+
+    def share(self, records: Mapping[NetworkID, tuple[NameRecord, ...]]) -> None:
+        """Replace the names that the cluster adds to the zones: of services, and of containers on other nodes."""
+        before, self._shared = self._shared, records
+        for network_id in before.keys() | records.keys():
+            if before.get(network_id) != records.get(network_id):
+                self._resolver.publish(network_id, records.get(network_id, ()), remote=True)
+
+    def resolving_of(self, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
+        """Return the user-defined networks of the endpoints. Without any, the container does not use the engine's
+        resolver."""
+        networks = [self._context.views.networks.get(endpoint.network_id) for endpoint in endpoints]
+        return tuple(
+            network.network_id
+            for network in networks
+            if network is not None and network.user_defined and network.settings.driver_record.has_interfaces
+        )
+
+    def given_upstreams(self, state: ContainerState) -> tuple[str, ...]:
+        """Return the name servers that a user configured, for the container or for all. They may be on the container's
+        networks, which the host may not reach, so they are queried from there. Source: moby libnetwork
+        TransformForIntNS."""
+        given = tuple(filter(None, state.host.dns or ())) or self._dns
+        return tuple(address for address in given if address != RESOLVER_ADDRESS)
+
+    def upstreams(self, endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
+        """Return the host's name servers; none for a container that is only on internal networks (NET-26)."""
+        networks = [self._context.views.networks.get(endpoint.network_id) for endpoint in endpoints]
+        if all(network is not None and network.settings.internal for network in networks):
+            return ()
+        return tuple(self._context.host_profile.resolv_conf().nameservers)
+
+    def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> OwnNames:
+        """Return the names that only this container has for others on these networks (NET-24)."""
+        found: dict[NetworkID, dict[str, str]] = {}
+        for attachment in state.networks:
+            network = self._context.views.networks.lookup(attachment.network_id or attachment.name)
+            if network is not None and network.network_id in networks:
+                pairs = (parse_link(link) for link in attachment.config.links or ())
+                found[network.network_id] = {alias.lower(): name.lower() for name, alias in pairs}
+        return found
+
+    async def serve_running(self, state: ContainerState, earlier: Sequence[Endpoint] = ()) -> None:
+        """Serve a running container according to its current networks. earlier: its endpoints before a change. If it
+        was served then, its programs may still ask."""
+        if not state.pid or not self.resolving_of((*state.endpoints, *earlier)):
+            return
+        netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
+        try:
+            await self._serve(state, netns_fd, state.endpoints)
+        finally:
+            os.close(netns_fd)
+        self.watch(state.container_id, state.pid)
+
+    def watch(self, container_id: ContainerID, pid: int) -> None:
+        """Keep serving a container that has started until it ends, even if the engine ends first."""
+        self._resolver.watch(container_id, pid)
+
+    async def serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
+        """Serve a namespace with these endpoints. Without a user-defined network there is nothing to serve."""
+        if self.resolving_of(endpoints):
+            await self._serve(state, netns_fd, endpoints)
+
+    async def _serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
+        networks = self.resolving_of(endpoints)
+        given, names = self.given_upstreams(state), self.private_names(state, networks)
+        upstreams = given or self.upstreams(endpoints)
+        await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(given))

@@ -1,0 +1,99 @@
+"""A container's /etc/hosts, /etc/hostname and /etc/resolv.conf (CTR-40): rendered, written, bind-mounted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container import etc_files as render
+from engine.aggregates.values.container.sysctls import has_ipv6
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.operations.container.networking.dns_names import Names
+from engine.operations.container.networking.legacy_links import LegacyLinks
+from engine.operations.context import ReactorContext
+
+
+class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
+    """Paths of the three files on the host."""
+
+    hosts: str
+    hostname: str
+    resolv_conf: str
+
+
+class EtcFiles:
+    def __init__(self, context: ReactorContext, names: Names, legacy_links: LegacyLinks) -> None:
+        self._folders = context.ports.folders
+        self._containers = context.views.containers
+        self._networks = context.views.networks
+        self._host_profile = context.host_profile
+        self._config = context.config
+        self._names = names
+        self._legacy_links = legacy_links
+
+    def folder(self, state: ContainerState) -> str:
+        """Return the container's own folder."""
+        return self._folders.path(state.container_id)
+
+    async def write(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> EtcPaths:
+        """Render and write the files for this start. A container that shares another's network shares its files
+        (NET-20)."""
+        mode = state.host.network_mode
+        own = self._folders.path(state.container_id)
+        if mode.startswith("container:"):
+            # The folder also contains the log of the container's own output.
+            await self._folders.write(state.container_id, {})
+            donor = self._folders.path(self._containers.network_owner(state))
+            return EtcPaths(hosts=f"{donor}/hosts", hostname=f"{donor}/hostname", resolv_conf=f"{donor}/resolv.conf")
+        files = {
+            "hostname": render.hostname(state.config.hostname),
+            "hosts": self._hosts(state, endpoints),
+            "resolv.conf": self._resolv_conf(state, endpoints),
+        }
+        await self._folders.write(state.container_id, files)
+        return EtcPaths(hosts=f"{own}/hosts", hostname=f"{own}/hostname", resolv_conf=f"{own}/resolv.conf")
+
+    async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
+        """Change the files of a running container from its endpoints to these. Its own edits stay. Idempotent; raises
+        PortError and Rejected."""
+        key, conf = state.container_id, self._resolv_conf(state, endpoints)
+        await self._folders.edit(key, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
+        old, new = self._hosts(state, state.endpoints), self._hosts(state, endpoints)
+        await self._folders.edit(key, "hosts", lambda text: render.patched(text, old, new))
+
+    def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
+        """On the host's network, the host's file is used, unless the user adds names, which may have to override it."""
+        if state.host.network_mode == "host" and not state.host.extra_hosts:
+            return self._host_profile.read_file("/etc/hosts")
+        addresses = [a for endpoint in endpoints for a in (endpoint.ipv4_address, endpoint.ipv6_address) if a]
+        gateways = [endpoint.ipv4_gateway for endpoint in endpoints if endpoint.ipv4_gateway]
+        bridge = self._networks.named("bridge")
+        if bridge is not None and bridge.settings.pools:
+            gateways = [pool.gateway for pool in bridge.settings.pools]
+        else:
+            gateways = gateways[:1]
+        return render.hosts(
+            hostname=state.config.hostname,
+            domainname=state.config.domainname,
+            addresses=addresses,
+            extra_hosts=tuple(state.host.extra_hosts or ()),
+            host_gateway=self._config.host_gateway_ips or gateways,
+            linked=self._legacy_links.hosts_records(state, endpoints),
+            ipv6=has_ipv6(state.host.sysctls),
+        )
+
+    def _resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
+        on_host, is_served = state.host.network_mode == "host", bool(self._names.resolving_of(endpoints))
+        conf = render.override(
+            self._host_profile.resolv_conf(reaches_loopback=on_host or is_served),
+            dns=tuple(filter(None, state.host.dns or ())) or self._config.dns,
+            search=tuple(state.host.dns_search or ()) or self._config.dns_search,
+            options=tuple(state.host.dns_options or ()) or self._config.dns_opts,
+        )
+        if on_host:
+            return render.for_host(conf).text
+        if is_served:
+            return render.for_embedded_resolver(conf).text
+        return render.for_default_bridge(conf, ipv6=any(endpoint.ipv6_address for endpoint in endpoints)).text

@@ -1,0 +1,180 @@
+"""Computes the joins of a sandbox from a container's state. Pure; used by start, exit, connect and recovery."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates.container.commands import ReportStarted
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.network.network import NetworkState
+from engine.aggregates.values.container.config import EndpointConfig
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network import endpoint_options
+from engine.aggregates.values.network.drivers import MTU_OPTION, OVERLAY, overlay_mtu
+from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.drivers.interfaces.network import Join, NameRecord, NetworkSpec
+from engine.planning.transactions import carrier
+from engine.projections.networks import Networks
+
+NO_WISH = NetworkAttachment(name="")
+
+
+def spec_of(state: NetworkState) -> NetworkSpec:
+    """Return a network's specification for its driver."""
+    settings = state.settings
+    if settings.driver == OVERLAY.name:
+        # To the host it is a bridge without subnets, to and from which nothing is routed.
+        settings = replace(settings, internal=True, pools=(), options={MTU_OPTION: str(overlay_mtu(settings.options))})
+    return NetworkSpec(
+        network_id=state.network_id,
+        name=settings.name,
+        driver=settings.driver,
+        of_plugin=settings.driver_record.is_plugin,
+        internal=settings.internal,
+        subnets=tuple(pool.subnet for pool in settings.pools),
+        gateways=tuple(pool.gateway for pool in settings.pools),
+        options=settings.options,
+    )
+
+
+def joins_of(state: ContainerState, networks: Networks) -> tuple[Join, ...]:
+    """Return the joins of a running container."""
+    return joins(state.endpoints, state.networks, state.ports, networks, name=state.name, carrier=state.carrier)
+
+
+def joins(
+    endpoints: Iterable[Endpoint],
+    attachments: Iterable[NetworkAttachment],
+    ports: tuple[PublishedPort, ...],
+    networks: Networks,
+    *,
+    name: str = "",
+    carrier: str = "",
+) -> tuple[Join, ...]:
+    """Return one join per endpoint on a bridge, in the order of the endpoints. The default route is selected by
+    priority, then by name (NET-22), and never uses an internal network. carrier: the endpoint id with the published
+    ports; during a start it is the one with the default route."""
+    requests = {attachment.network_id or attachment.name: attachment for attachment in attachments}
+    found: list[tuple[Endpoint, NetworkState]] = []
+    for endpoint in endpoints:
+        network = networks.get(endpoint.network_id)
+        if network is not None and network.settings.driver_record.has_interfaces:
+            found.append((endpoint, network))
+    gateway = _gateway(found, requests)
+    second = _second_gateways(found, requests, gateway)
+    wished = [_config(network, requests) for _, network in found]
+    named = _interfaces(found, [endpoint_options.interface_name(each.driver_opts) for each in wished])
+    return tuple(
+        Join(
+            network=spec_of(network),
+            endpoint=endpoint,
+            endpoint_name=name,
+            interface=interface,
+            fixed=bool(endpoint_options.interface_name(config.driver_opts)),
+            sysctls=endpoint_options.sysctls(config.driver_opts),
+            link_local=(config.ipam_config.link_local_ips or ()) if config.ipam_config else (),
+            default_route=endpoint.endpoint_id == gateway,
+            second_gateway=second.get(endpoint.endpoint_id, ""),
+            ports=ports if endpoint.endpoint_id == (carrier or gateway) else (),
+            other_ports=() if endpoint.endpoint_id == (carrier or gateway) else ports,
+        )
+        for (endpoint, network), config, interface in zip(found, wished, named, strict=True)
+    )
+
+
+def _config(network: NetworkState, requests: Mapping[str, NetworkAttachment]) -> EndpointConfig:
+    return (requests.get(network.network_id) or requests.get(network.settings.name) or NO_WISH).config
+
+
+def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], asked: Sequence[str]) -> list[str]:
+    """Return a name for each endpoint's interface: the requested one, else the network's prefix with the lowest free
+    number."""
+    taken = {name for name in asked if name}
+    found: list[str] = []
+    for (endpoint, network), name in zip(joined, asked, strict=True):
+        prefix = network.settings.options.get(endpoint_options.PREFIX, "") or endpoint_options.DEFAULT_PREFIX
+        if endpoint.link is not None:
+            prefix = endpoint.link.prefix or prefix
+        number = 0
+        while not name:
+            name = "" if f"{prefix}{number}" in taken else f"{prefix}{number}"
+            number += 1
+        taken.add(name)
+        found.append(name)
+    return found
+
+
+def started(
+    state: ContainerState,
+    endpoints: Sequence[Endpoint],
+    ports: tuple[PublishedPort, ...],
+    networks: Networks,
+    *,
+    pid: int,
+    at: int,
+) -> ReportStarted:
+    """Return the report of a started run, with the endpoints and ports that its intent allocated."""
+    return ReportStarted(
+        container_id=state.container_id,
+        run=state.run,
+        at=at,
+        pid=pid,
+        endpoints=tuple(endpoints),
+        ports=ports,
+        carrier=carrier_of(joins(endpoints, state.networks, ports, networks)),
+    )
+
+
+def carrier_of(planned: Iterable[Join]) -> str:
+    """Return the endpoint id to which the published ports lead; "" without any."""
+    return next((join.endpoint.endpoint_id for join in planned if join.ports), "")
+
+
+def _gateway(found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment]) -> str:
+    """Return the endpoint id with the default route, or "" if every network is internal."""
+    outward = [network for endpoint, network in found if endpoint.link is None or endpoint.has_gateway]
+    pairs = [(requests.get(network.network_id) or NO_WISH, network) for network in outward]
+    network = carrier(pairs)
+    return next((endpoint.endpoint_id for endpoint, each in found if each is network), "")
+
+
+def _second_gateways(
+    found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment], first: str
+) -> dict[str, str]:
+    """If the endpoint with the default route lacks an address family, return the gateway of the next best endpoint that
+    has it, by that endpoint's id."""
+    for family in (
+        {endpoint.endpoint_id: endpoint.ipv4_gateway for endpoint, _ in found if endpoint.ipv4_address},
+        {endpoint.endpoint_id: endpoint.ipv6_gateway for endpoint, _ in found if endpoint.ipv6_address},
+    ):
+        if family and first not in family:
+            best = _gateway([each for each in found if family.get(each[0].endpoint_id)], requests)
+            return {key: address for key, address in family.items() if key == best}
+    return {}
+
+
+def gateways_of(planned: Iterable[Join]) -> frozenset[str]:
+    """Return the next hops of the default routes that these joins make; "" for one without a next hop."""
+    return frozenset(hop for join in planned for _, hop in join.default_routes)
+
+
+def needs_gateway(planned: Sequence[Join]) -> bool:
+    """Whether a plugin leaves it to the engine to give the container a way out. Source: moby needDefaultGW."""
+    asked = any(it.endpoint.link and it.endpoint.link.gateway_service and not it.network.internal for it in planned)
+    return asked and not any(join.default_route for join in planned)
+
+
+def name_records(network: NetworkState, owners: Mapping[ContainerID, ContainerState]) -> tuple[NameRecord, ...]:
+    """Return the zone of a network: all names of all its endpoints. Steps of builds have no owner."""
+    return tuple(
+        NameRecord(
+            name=name,
+            ipv4_address=endpoint.ipv4_address,
+            ipv6_address=endpoint.ipv6_address,
+            container_name=owners[key].name if key in owners else "",
+        )
+        for key, endpoint in network.endpoints.items()
+        for name in (owners[key].names_of(endpoint) if key in owners else endpoint.dns_names)
+    )

@@ -1,0 +1,133 @@
+"""The common parts of all reactors: their context, and following the log.
+
+If a reactor fails on an event, the error is logged and the next event follows. Tasks are in tasks.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.exec import RemoveExec, ReportExecExited
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause, Command, Decider, Recorded
+from engine.aggregates.values.ids import ExecID
+from engine.clock import Clock
+from engine.concurrency.bulkhead import Bulkhead
+from engine.concurrency.keyed_tasks import KeyedTasks, retry_until_done
+from engine.config.daemon import DaemonConfig
+from engine.drivers.interfaces.drivers import Drivers
+from engine.drivers.interfaces.runtime import Exit
+from engine.entropy import Entropy
+from engine.eventlog.pump import Pump
+from engine.eventlog.vault import Vault, open_strings
+from engine.eventlog.write.application import Application, Committed
+from engine.operations.host_profile import HostProfile
+from engine.projections.views import Views
+
+S = TypeVar("S")
+
+
+class ReactorContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The components for a reactor. config: as of the engine's start; reactors that support a reload get the new one
+    separately."""
+
+    application: Application
+    views: Views
+    vault: Vault
+    clock: Clock
+    entropy: Entropy
+    ports: Drivers
+    host_profile: HostProfile
+    config: DaemonConfig
+    engine_id: str
+    span_readers: list[Callable[[bytes], None]] = []
+    """Get the OpenTelemetry spans that clients of builds send."""
+
+    @property
+    def pump(self) -> Pump:
+        return self.application.pump
+
+    def container(self, container_id: str) -> ContainerState:
+        """Return the newest committed state of a container; ABSENT for an unknown id."""
+        return self.application.state(CONTAINER, container_id)
+
+    def env(self, state: ContainerState) -> tuple[str, ...]:
+        """Return a container's decrypted environment."""
+        return open_strings(self.vault, state.env)
+
+    def end_of_exec(self, report: ReportExecExited, container_id: str) -> tuple[Command, ...]:
+        """Return the commands for an exec's end. After the removal of its container, the exec is removed, too."""
+        if self.container(container_id).status is not Status.REMOVED:
+            return (report,)
+        return (report, RemoveExec(exec_id=report.exec_id))
+
+    def exec_exited(self, exited: Exit) -> tuple[Command, ...]:
+        """Return the commands for the exit of an exec's process."""
+        report = ReportExecExited(exec_id=ExecID(exited.exec_id), at=exited.finished_at_ns, exit_code=exited.exit_code)
+        return self.end_of_exec(report, exited.container_id)
+
+    def newest(self, container_id: str) -> ContainerState:
+        """Return the newest state, including uncommitted events, for composing transactions (`Application.newest`)."""
+        return self.application.newest(CONTAINER, container_id)
+
+    async def report(self, reactor: str, correlation: str, *commands: Command, causation: str = "") -> Committed:
+        """Append the result of an effect, with the reactor as its actor."""
+        cause = Cause(actor=f"reactor:{reactor}", correlation=correlation, causation=causation)
+        return await self.application.execute(*commands, cause=cause)
+
+    async def report_with_retry(self, reactor: str, correlation: str, *commands: Command) -> Committed:
+        """Like `report`, for a result whose effect must not be repeated: if the log cannot be written (a full disk), it
+        waits without a deadline. If the engine ends in the meantime, the next start finds the result."""
+        return await retry_until_done(partial(self.report, reactor, correlation, *commands), "cannot record an event")
+
+
+async def follow_log(
+    context: ReactorContext, part: str, after: int, *topics: str, handle: Callable[[Recorded], None]
+) -> None:
+    """Pass every event after `after` to `handle`, until cancelled. If `handle` fails, the event is logged and skipped,
+    so that one container does not affect the others. topics: see `Pump.subscribe`."""
+    bulkhead, cursor = Bulkhead(part), after
+
+    async def follow() -> None:
+        nonlocal cursor
+        async for recorded in context.pump.subscribe(cursor, *topics):
+            cursor = recorded.position
+            with bulkhead.contain():
+                handle(recorded)
+
+    await bulkhead.keep_up(follow)
+
+
+async def follow_states(
+    context: ReactorContext,
+    decider: Decider[S],
+    living: Iterable[S],
+    dispatch: Callable[[KeyedTasks, S, str], None],
+    after: int,
+    task_status: trio.TaskStatus[None],
+) -> None:
+    """The main loop of every reactor that works on states: start the tasks of each existing state, then follow the log
+    from `after`.
+
+    dispatch(works, state, correlation) starts the tasks that a state requires. It is called once for each existing
+    state, and after every event of a stream of this kind. `started` is called after the existing states.
+    """
+    part = f"{decider.name} reactor"
+    async with trio.open_nursery() as nursery:
+        works = KeyedTasks(nursery)
+
+        def handle(recorded: Recorded) -> None:
+            dispatch(works, context.application.state(decider, recorded.key), recorded.cause.correlation)
+
+        for state in living:
+            with Bulkhead(part).contain():
+                dispatch(works, state, "start-up")
+        task_status.started()
+        await follow_log(context, part, after, decider.name, handle=handle)

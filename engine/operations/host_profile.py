@@ -1,0 +1,39 @@
+"""Facts about the host that an engine reads at its start, and access to those that change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from engine.aggregates.container.rules import RuleFacts
+from engine.aggregates.values.container.etc_files import (
+    ALTERNATE_RESOLV_CONF,
+    HOST_RESOLV_CONF,
+    ResolvConf,
+    parse_resolv_conf,
+)
+from engine.aggregates.values.image.platform import Platform
+from engine.oci.spec import HostTraits
+from engine.planning.transactions import EphemeralRange
+
+
+class HostProfile(msgspec.Struct, frozen=True, kw_only=True):
+    """traits: affect the spec of every process. rules: facts for the check of container configurations. platform: that
+    of new images. ephemeral: ports for automatic choice. link_variables: whether legacy links set environment
+    variables. read_file: returns the current text of a small file of the host, "" if there is none."""
+
+    traits: HostTraits
+    rules: RuleFacts
+    platform: Platform
+    ephemeral: EphemeralRange
+    link_variables: bool = True
+    read_file: Callable[[str], str]
+
+    def resolv_conf(self, *, reaches_loopback: bool = True) -> ResolvConf:
+        """Read the host's file, which DHCP or a VPN may change at any time. A client that cannot reach the stub of
+        systemd-resolved on the host's loopback gets the servers behind it."""
+        conf = parse_resolv_conf(self.read_file(HOST_RESOLV_CONF))
+        if not reaches_loopback and set(conf.nameservers) == {"127.0.0.53"}:
+            return parse_resolv_conf(self.read_file(ALTERNATE_RESOLV_CONF))
+        return conf

@@ -1,0 +1,1 @@
+"""Operations on images: pull, push, load, save, commit and removal."""

@@ -1,0 +1,166 @@
+"""Appends images and names. Only this module adds images and tags to the log.
+
+A name belongs to one image. Moving it to another image affects two streams, so names are moved under one lock, which
+covers the look-up of the current owner and the transaction. A name that refers to an index belongs to the image of the
+index that best fits the host; the others are its parts (docs/decisions/0012-names-of-indexes.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+import trio
+
+from engine.aggregates.catalog import IMAGE
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.image.image import (
+    AddImage,
+    ImageState,
+    ImageStatus,
+    RecordIndex,
+    RecordRepositoryDigest,
+    UntagImage,
+)
+from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.reference import Reference
+from engine.errors import Reason, Rejected
+from engine.operations.context import ReactorContext
+from engine.planning import transactions
+from engine.planning.transactions import NO_DIGEST
+
+
+class Belonging(msgspec.Struct, frozen=True, kw_only=True):
+    """The index from which an image was pulled or loaded; it is in the store. manifest: the image's; manifests: all in
+    the index. layers, attestations: see `Membership`."""
+
+    index: Descriptor
+    manifest: Descriptor
+    manifests: Mapping[Digest, Descriptor]
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class Additions:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(context.host_profile.platform))}
+        self._moving = trio.Lock()
+
+    async def add(
+        self,
+        image: AddImage,
+        *,
+        cause: Cause,
+        names: Sequence[Reference] = (),
+        repository_digests: Sequence[Reference] = (),
+        first: Sequence[Command] = (),
+        also: Sequence[Command] = (),
+        belonging: Belonging | None = None,
+    ) -> None:
+        """Add an image with its names in one transaction, after `first` and before `also`. Waits for a removal of the
+        same image to end."""
+        while True:
+            await self._until_not_removing(image.image_id)
+            try:
+                async with self._moving:
+                    commands = (*first, image, *self._memberships(image, belonging))
+                    moves = self._moves(image, (*names, *repository_digests), belonging)
+                    await self._append((*commands, *moves, *also), cause)
+            except Rejected as error:
+                if error.reason is not Reason.CONFLICT:
+                    raise
+                await trio.sleep(0.002)  # a removal was decided just now, and is visible after its commit
+            else:
+                return
+
+    async def tag(self, image_id: ImageID, reference: Reference, cause: Cause, index: Digest = NO_DIGEST) -> None:
+        """Give a name to an image, and take it from its current owner. Raises Rejected: NOT_FOUND, or CONFLICT during
+        its removal."""
+        async with self._moving:
+            owner = self._context.views.images.owner(str(reference))
+            now = self._context.clock.now_ns()
+            await self._append(transactions.tag(image_id, str(reference), owner, now, index), cause)
+
+    async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
+        """Move the names of an image that refer to an index to another existing image of the index. If there is none,
+        the names stay."""
+        async with self._moving:
+            images, now = self._context.views.images, self._context.clock.now_ns()
+            state = images.get(image_id)
+            others = [
+                other
+                for other in images.of_index(index)
+                if other.image_id != image_id and other.status is ImageStatus.READY
+            ]
+            if state is None or not others:
+                return
+            heir = min(others, key=lambda other: self.rank(other.platform)).image_id
+            commands: list[Command] = []
+            for name in sorted(state.references):
+                if state.tagged_indexes.get(name) == index:
+                    commands += transactions.tag(heir, name, image_id, now, index)
+            for name in sorted(state.repository_digests):
+                if name.endswith(f"@{index}"):
+                    commands.append(UntagImage(image_id=image_id, reference=name))
+                    commands.append(RecordRepositoryDigest(image_id=heir, reference=name))
+            if commands:
+                await self._append(commands, cause)
+
+    async def _append(self, commands: Sequence[Command], cause: Cause) -> None:
+        with trio.CancelScope(shield=True):  # the next move must see this commit
+            await self._context.application.execute(*commands, cause=cause)
+
+    def _memberships(self, image: AddImage, belonging: Belonging | None) -> Iterator[Command]:
+        """Record that the image belongs to the index, and the same for images that existed before the index was
+        known."""
+        if belonging is None:
+            return
+        yield RecordIndex(
+            image_id=image.image_id,
+            index=belonging.index,
+            manifest=belonging.manifest,
+            layers=belonging.layers,
+            attestations=belonging.attestations,
+        )
+        for other in self._context.views.images:
+            manifest = belonging.manifests.get(other.manifest.digest) if other.manifest else None
+            if manifest is not None and other.status is ImageStatus.READY and other.image_id != image.image_id:
+                yield RecordIndex(image_id=other.image_id, index=belonging.index, manifest=manifest)
+
+    def _moves(self, image: AddImage, names: Sequence[Reference], belonging: Belonging | None) -> Iterator[Command]:
+        """Return the commands that give names (and digests) to the image, or keep them at an image of the same index
+        that fits better."""
+        images, now = self._context.views.images, self._context.clock.now_ns()
+        index = belonging.index.digest if belonging is not None else NO_DIGEST
+        for reference in dict.fromkeys(map(str, names)):
+            owner = images.get(images.owner(reference))
+            mine = owner is None or belonging is None or not self._fits_better(owner, image, belonging)
+            image_id = image.image_id if owner is None or mine else owner.image_id
+            if "@" not in reference:
+                yield from transactions.tag(image_id, reference, owner.image_id if owner else "", now, index)
+                continue
+            if owner is not None and owner.image_id != image_id:
+                yield UntagImage(image_id=owner.image_id, reference=reference)
+            yield RecordRepositoryDigest(image_id=image_id, reference=reference)
+
+    def _fits_better(self, owner: ImageState, image: AddImage, belonging: Belonging) -> bool:
+        here = belonging.index.digest in owner.indexes or (
+            owner.manifest is not None and owner.manifest.digest in belonging.manifests
+        )
+        ready = owner.status is ImageStatus.READY and owner.image_id != image.image_id
+        return here and ready and self.rank(owner.platform) < self.rank(image.platform)
+
+    def rank(self, platform: Platform | None) -> int:
+        """Return 0 for the host's own platform. Platforms that cannot run here share the last rank."""
+        return self._ranks.get(platform.normalized, len(self._ranks)) if platform is not None else len(self._ranks)
+
+    async def _until_not_removing(self, image_id: ImageID) -> None:
+        """There is no deadline, because the images reactor completes every removal, and the caller can be cancelled."""
+
+        def settled(state: ImageState) -> bool:
+            return state.status is not ImageStatus.REMOVING
+
+        await self._context.pump.until(IMAGE, image_id, settled)

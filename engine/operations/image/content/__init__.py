@@ -1,0 +1,1 @@
+"""Blobs and layers: their transfer, and their protection from removal while they are in use."""

@@ -1,0 +1,57 @@
+"""Keeps new blobs and layers that belong to no image yet, and discards them if no image uses them.
+
+Loads, imports, commits, builds and pushes bring content that could not be leased before. Each blob and layer is held
+before it is looked for or made, so the hold knows everything that a failure or a cancellation can leave.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import trio
+
+from engine.operations.context import ReactorContext
+from engine.operations.image.content.discards import Discards
+from engine.operations.image.content.holds import Hold, Holds
+from engine.operations.image.removal import used
+
+
+class Arrivals:
+    def __init__(self, context: ReactorContext, holds: Holds, discards: Discards) -> None:
+        self._context = context
+        self._blobs = context.ports.blobs
+        self._layers = context.ports.layers
+        self._holds = holds
+        self._discards = discards
+
+    @asynccontextmanager
+    async def held(self) -> AsyncIterator[Hold]:
+        """Yield a hold for new content. After the block, the content that no image uses is discarded."""
+        async with self._holds.hold() as hold:
+            try:
+                yield hold
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._discard_unused(hold)
+
+    async def _discard_unused(self, hold: Hold) -> None:
+        if not hold.keys:
+            return
+        async with self._holds.lock:
+            needed, stacked = used(self._context)
+            spare = [
+                digest
+                for digest in dict.fromkeys(hold.blobs)
+                if digest not in needed
+                and not self._holds.spare_blob(digest, besides=hold)
+                and await self._blobs.has(digest)
+            ]
+            layers = [
+                chain_id
+                for chain_id in reversed(dict.fromkeys(hold.layers))
+                if chain_id not in stacked
+                and not self._holds.spare_layer(chain_id, besides=hold)
+                and await self._layers.lookup(chain_id) is not None
+            ]
+            await self._discards.discard("it came, and no image was made of it", spare, layers)

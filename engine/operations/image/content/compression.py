@@ -1,0 +1,62 @@
+"""Compresses layers that were created here for registries, once, and records the result.
+
+Owns the compressed blob of a layer whose own blob is uncompressed. The log records it with the image, so that it is
+kept as long as a pushed image with that layer exists (docs/decisions/0011-compressed-once.md).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import trio
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageLayer, RecordCompressedLayer
+from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.image.descriptor import DOCKER_LAYER, GZIP, OCI_LAYER, Codec, Descriptor, codec_of
+from engine.concurrency.keyed_tasks import Turns
+from engine.errors import Rejected
+from engine.operations.context import ReactorContext
+from engine.operations.image.content.holds import Hold
+
+UNCOMPRESSED = frozenset({DOCKER_LAYER, OCI_LAYER})
+
+
+class Compression:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._blobs = context.ports.blobs
+        self._archives = context.ports.archives
+        self._turns = Turns()
+        self._places = trio.CapacityLimiter(4)
+
+    async def of(self, layer: ImageLayer, image_id: ImageID, hold: Hold, cause: Cause) -> Descriptor:
+        """Return the blob to push for a layer of an image, and hold it. It is the layer's own if that is compressed. If
+        the image is removed in the meantime, the blob is discarded after the hold."""
+        if layer.blob.media_type not in UNCOMPRESSED:
+            return layer.blob
+        async with self._turns.turn(layer.blob.digest):
+            blob = await self._remembered(layer.blob.digest, hold)
+            blob = blob or await self._archives.compress_layer(layer.blob.digest, hold.add)
+            record = RecordCompressedLayer(image_id=image_id, layer=layer.blob.digest, blob=blob)
+            with trio.CancelScope(shield=True), suppress(Rejected):
+                await self._context.application.execute(record, cause=cause)
+        return blob
+
+    async def encoded(self, blob: Descriptor, codec: Codec, hold: Hold) -> Descriptor:
+        """Return a held layer with a codec, and hold it. Nothing is recorded."""
+        if codec_of(blob) == codec.name or not (codec.is_forced or blob.media_type in UNCOMPRESSED):
+            return blob
+        async with self._places:
+            known = await self._remembered(blob.digest, hold) if codec == GZIP else None
+            return known or await self._archives.compress_layer(blob.digest, hold.add, codec=codec)
+
+    async def _remembered(self, layer: Digest, hold: Hold) -> Descriptor | None:
+        """Return the blob with which any image with this layer was pushed."""
+        for state in self._context.views.images:
+            blob = state.compressed.get(layer)
+            if blob is not None:
+                await hold.add(blobs=(blob.digest,))
+                if await self._blobs.has(blob.digest):
+                    return blob
+        return None

@@ -1,0 +1,60 @@
+"""Discards unused content: first records it, then renames it into the trash.
+
+Owns the order. The caller has the lock of the holds, and has checked what is in use. If the disk is full, the log may
+have no space: then the content is discarded first and recorded afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Sequence
+
+from engine.aggregates.image.content import DiscardContent
+from engine.aggregates.values.ids import ChainID, Digest
+from engine.errors import PortError
+from engine.operations.context import ReactorContext
+from engine.operations.image.transfers import NAME
+
+logger = logging.getLogger("ishmael.images")
+
+
+class Discards:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._blobs = context.ports.blobs
+        self._layers = context.ports.layers
+
+    async def discard(self, why: str, blobs: Sequence[Digest], layers: Sequence[ChainID] = ()) -> int:
+        """Return the number of discarded items. Items that cannot be discarded are left for the next time."""
+        if not (blobs or layers):
+            return 0
+        decision = DiscardContent(why=why, blobs=tuple(blobs), layers=tuple(layers))
+        is_recorded = await self._record(decision)
+        gone = 0
+        for chain_id in layers:
+            gone += await _tried(self._layers.discard_layer(chain_id))
+        for digest in blobs:
+            gone += await _tried(self._blobs.discard(digest))
+        if not is_recorded and not await self._record(decision):
+            logger.warning("%d blobs and layers were discarded, but this is not recorded in the log: %s", gone, why)
+        return gone
+
+    async def discard_partial(self, blobs: Sequence[Digest]) -> None:
+        """Discard the partial data of complete blobs. Nothing is lost, so this is not recorded."""
+        for digest in blobs:
+            await _tried(self._blobs.discard_partial(digest))
+
+    async def _record(self, decision: DiscardContent) -> bool:
+        try:
+            await self._context.report(NAME, "collection", decision)
+        except PortError:
+            return False
+        return True
+
+
+async def _tried(discarding: Awaitable[None]) -> bool:
+    try:
+        await discarding
+    except PortError:
+        return False
+    return True

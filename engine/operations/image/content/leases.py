@@ -1,0 +1,56 @@
+"""Leases: content of failed or interrupted pulls that is kept for the next attempt.
+
+A lease is a fold of its transfer's events. This module decides when it ends. That is an event
+(`transfer.lease_released`) before anything is discarded: a later transfer of the same reference has ended, a prune
+releases it, or it has expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from engine.aggregates.catalog import TRANSFER
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.transfer import ReleaseLease, TransferState, TransferStatus
+from engine.operations.context import ReactorContext
+
+
+def transfers(context: ReactorContext) -> Iterator[TransferState]:
+    """Yield the transfers that are open or keep content."""
+    for transfer_id in context.application.live(TRANSFER):
+        yield context.application.state(TRANSFER, transfer_id)
+
+
+def interrupted(context: ReactorContext) -> tuple[TransferState, ...]:
+    return tuple(state for state in transfers(context) if state.status is TransferStatus.INTERRUPTED)
+
+
+def superseded(context: ReactorContext, kind: str, reference: str) -> tuple[ReleaseLease, ...]:
+    """Return the commands that release replaced leases, for the transaction at the end of a later transfer of the same
+    reference."""
+    reason = f"a later {kind} of {reference} has ended"
+    return tuple(
+        ReleaseLease(transfer_id=state.transfer_id, reason=reason)
+        for state in interrupted(context)
+        if (state.kind, state.reference) == (kind, reference)
+    )
+
+
+def needless(context: ReactorContext, kind: str) -> tuple[ReleaseLease, ...]:
+    """Return the commands that release leases whose layers now belong to images."""
+    here = {chain_id for state in context.views.images for chain_id in state.chain}
+    return tuple(
+        ReleaseLease(transfer_id=state.transfer_id, reason=f"a later {kind} has brought what it kept")
+        for state in interrupted(context)
+        if state.kind == kind and state.layers <= here
+    )
+
+
+async def release(context: ReactorContext, reason: str, cause: Cause, *, until_ns: int | None = None) -> int:
+    """Release all leases, or those that expire by `until_ns`. Return their number. Their content is not discarded
+    yet."""
+    late = [state for state in interrupted(context) if until_ns is None or state.kept_until <= until_ns]
+    if late:
+        commands = [ReleaseLease(transfer_id=state.transfer_id, reason=reason) for state in late]
+        await context.application.execute(*commands, cause=cause)
+    return len(late)

@@ -1,0 +1,169 @@
+"""The interface of images for the API, and its background tasks.
+
+It combines pull, push, load, commit, names, removal and collection, which share the same holds and downloads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import trio
+
+from engine.aggregates.catalog import TRANSFER
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.image.transfer import ReportTransferFailed
+from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.image.commit import CommitRequest
+from engine.aggregates.values.image.manifest import ImageConfig
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import Reference
+from engine.config.daemon import DaemonConfig
+from engine.operations.context import ReactorContext
+from engine.operations.image.additions import Additions
+from engine.operations.image.commit import Commits
+from engine.operations.image.content.arrivals import Arrivals
+from engine.operations.image.content.compression import Compression
+from engine.operations.image.content.discards import Discards
+from engine.operations.image.content.downloads import UNLIMITED, Downloads
+from engine.operations.image.content.holds import Holds
+from engine.operations.image.content.layers import Emit
+from engine.operations.image.content.uploads import Uploads
+from engine.operations.image.image_configs import ImageConfigs
+from engine.operations.image.load import Loads
+from engine.operations.image.pull import Pulls
+from engine.operations.image.push import Pushes
+from engine.operations.image.push_targets import Target, Targets
+from engine.operations.image.removal import Collector, ImageReactor
+from engine.operations.image.save import Saves
+from engine.operations.image.transfers import LEASE_KEPT_NS, NAME
+from engine.operations.image.url_imports import fetched
+from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
+from engine.planning.transactions import NO_DIGEST
+
+
+class Images:
+    """Implements ImageService of engine/api/context.py. First call `recover`, then start `run` in the root nursery."""
+
+    def __init__(self, context: ReactorContext, retry_step_s: float = 5.0) -> None:
+        """retry_step_s: see `Downloads`."""
+        blobs, config = context.ports.blobs, context.config
+        self._context = context
+        self.host_platform = context.host_profile.platform
+        self.configs = ImageConfigs(blobs)
+        self.holds = Holds()
+        self.additions = Additions(context)
+        self.downloads = Downloads(
+            context.ports.registry,
+            blobs,
+            parallel=config.max_concurrent_downloads,
+            attempts=config.max_download_attempts,
+            retry_step_s=retry_step_s,
+        )
+        self._uploads = Uploads(
+            context.ports.registry, blobs, views=context.views.images, parallel=config.max_concurrent_uploads
+        )
+        discards = Discards(context)
+        targets = Targets(context.views.images, blobs, self.configs, self.host_platform)
+        self.arrivals = Arrivals(context, self.holds, discards)
+        self._pulls = Pulls(context, self.downloads, self.additions, self.holds)
+        self.compression = Compression(context)
+        self._pushes = Pushes(context, self._uploads, targets, self.compression, self.arrivals)
+        self._loads = Loads(context, self.additions, self.holds, self.arrivals)
+        self._commits = Commits(context, self.additions, self.arrivals)
+        self._saves = Saves(context, self.holds)
+        self._reactor = ImageReactor(context, self.holds)
+        self._collector = Collector(context, self.holds, discards)
+
+    def configure(self, config: DaemonConfig) -> None:
+        """Change the limits, also for transfers in progress."""
+        self.downloads.configure(parallel=config.max_concurrent_downloads, attempts=config.max_download_attempts)
+        self._uploads.places.total_tokens = config.max_concurrent_uploads or UNLIMITED
+
+    async def recover(self) -> int:
+        """At the start, report interrupted transfers and commits as failed, and discard their content without a lease.
+        Return the number of discarded items. `run` completes interrupted removals."""
+        for transfer_id in self._context.application.live(TRANSFER):
+            failed = ReportTransferFailed(
+                transfer_id=transfer_id,
+                error="interrupted by a restart of the engine",
+                kept_until=self._context.clock.now_ns() + LEASE_KEPT_NS,
+            )
+            await self._context.report(NAME, "start-up", failed)
+        await self._commits.recover()
+        return await self._collector.collect("a start")
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run downloads, and complete removals after position `after`, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.downloads.run)
+            await nursery.start(self._reactor.run, after)
+            await nursery.start(self._collector.run)
+            task_status.started()
+
+    async def collect(self) -> int:
+        """Discard unused content, including that of failed pulls. Return the number of blobs and layers."""
+        return await self._collector.give_up()
+
+    async def collect_unused(self) -> int:
+        """Discard unused content without a lease. Return the number of blobs and layers."""
+        return await self._collector.collect("a repair of drift")
+
+    async def expire(self, now_ns: int) -> None:
+        """Release expired leases, and discard their content."""
+        await self._collector.expire(now_ns)
+
+    async def config_of(self, image: ImageState) -> ImageConfig:
+        return await self.configs.of(image)
+
+    async def entries_of(self, index: Digest) -> Sequence[Mapping[str, Any]]:
+        return await self.configs.entries(index)
+
+    async def tag(self, image_id: ImageID, reference: Reference, cause: Cause, index: Digest = NO_DIGEST) -> None:
+        await self.additions.tag(image_id, reference, cause, index)
+
+    async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
+        await self.additions.hand_over(image_id, index, cause)
+
+    async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
+        async with self._cleared_after_failure():
+            return await self._pulls.pull(request, emit, cause)
+
+    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
+        await self._pushes.push(request, emit, cause, built)
+
+    async def load(
+        self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause
+    ) -> tuple[ImageID, ...]:
+        async with self._cleared_after_failure():
+            return await self._loads.load(archive, request, emit, cause)
+
+    async def import_image(
+        self, archive: AsyncIterator[bytes], request: ImportRequest, emit: Emit, cause: Cause
+    ) -> ImageID:
+        async with AsyncExitStack() as stack:
+            if request.url:
+                registry = self._context.ports.registry
+                archive = await stack.enter_async_context(fetched(registry, request.url, emit))
+            await stack.enter_async_context(self._cleared_after_failure())
+            return await self._loads.import_image(archive, request, cause)
+
+    async def commit(self, state: ContainerState, request: CommitRequest, cause: Cause) -> ImageID:
+        return await self._commits.commit(state, request, cause)
+
+    def save(self, names: Sequence[str], cause: Cause, platforms: Sequence[Platform] = ()) -> AsyncIterator[bytes]:
+        return self._saves.save(names, cause, platforms)
+
+    @asynccontextmanager
+    async def _cleared_after_failure(self) -> AsyncIterator[None]:
+        """After a failure, immediately discard content without a lease: the layers of an incomplete archive, or, if the
+        disk is full, everything."""
+        try:
+            yield
+        except BaseException:
+            with trio.CancelScope(shield=True):
+                await self._collector.collect("the end of a failed transfer")
+            raise

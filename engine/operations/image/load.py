@@ -1,0 +1,235 @@
+"""Creates images from archives: `docker load` and `docker import`.
+
+The archives port converts files to blobs. Here they are held, unpacked, and appended to the log. Content that belongs
+to no image at the end is discarded, also when the load fails. Only a crash leaves complete layers for the next attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from datetime import UTC, datetime
+
+import msgspec
+import trio
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import AddImage, ImageLayer
+from engine.aggregates.image.transfer import ReportTransferDone
+from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.ids import ChainID, DiffID, ImageID, short
+from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor, descriptor_of
+from engine.aggregates.values.image.manifest import ImageIndex, parse_image_config, parse_manifest
+from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.reference import Reference, parse
+from engine.dockerfile.changes import apply_changes
+from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer
+from engine.errors import Reason, Rejected
+from engine.operations.context import ReactorContext
+from engine.operations.image import progress as messages
+from engine.operations.image.additions import Additions, Belonging
+from engine.operations.image.content.arrivals import Arrivals
+from engine.operations.image.content.holds import Hold, Holds
+from engine.operations.image.content.layers import Emit, WantedLayer, progress_of, wanted_layers
+from engine.operations.image.content.leases import needless
+from engine.operations.image.pull import add_image, check_config
+from engine.operations.image.transfers import Transfer, recorded_transfer
+from engine.planning.image.requests import ImportRequest, LoadRequest
+
+Work = Callable[[Hold, Transfer], Awaitable[tuple[ImageID, ...]]]
+
+
+class Arrived(msgspec.Struct, frozen=True, kw_only=True):
+    """An image whose blobs are all present. manifest: None if the archive has none. index: the index to which it
+    belongs. attestations: see `Membership`."""
+
+    config: Descriptor
+    layers: tuple[LoadedLayer, ...]
+    names: tuple[Reference, ...]
+    manifest: Descriptor | None = None
+    index: Descriptor | None = None
+    attestations: tuple[Descriptor, ...] = ()
+
+
+class Loads:
+    def __init__(self, context: ReactorContext, additions: Additions, holds: Holds, arrivals: Arrivals) -> None:
+        self._context = context
+        self._archives = context.ports.archives
+        self._blobs = context.ports.blobs
+        self._layers = context.ports.layers
+        self._additions = additions
+        self._holds = holds
+        self._arrivals = arrivals
+
+    async def load(
+        self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause
+    ) -> tuple[ImageID, ...]:
+        """Load every image of an archive. Raises PortError, Rejected; images before the invalid one are kept."""
+
+        async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
+            async with self._archives.load(archive, hold.add, request.platforms) as loaded:
+                return await self._arrived(loaded, request, emit, hold, transfer)
+
+        return await self._transfer("load", "", work, cause)
+
+    async def import_image(self, archive: AsyncIterator[bytes], request: ImportRequest, cause: Cause) -> ImageID:
+        """Create an image with one layer from a tar of a root file system. Raises Rejected(INVALID), PortError."""
+        config = apply_changes(ContainerConfig(), request.changes)
+
+        async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
+            layer = await self._archives.import_layer(archive, hold.add)
+            now_ns = self._context.clock.now_ns()
+            body = _imported_config(config, request.platform, request.message, layer.diff_id, now_ns)
+            image = Arrived(
+                config=descriptor_of(body, DOCKER_CONFIG),
+                layers=(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob),),
+                names=(request.reference,) if request.reference is not None else (),
+            )
+            await hold.add((image.config.digest,))
+            await self._blobs.ingest(_once(body), image.config.digest)
+            add = await self._unpacked(image, hold, transfer, _silent, origin="import")
+            await self._additions.add(add, cause=transfer.cause, names=image.names)
+            return (add.image_id,)
+
+        return (await self._transfer("import", str(request.reference or ""), work, cause))[0]
+
+    async def _transfer(self, kind: str, reference: str, work: Work, cause: Cause) -> tuple[ImageID, ...]:
+        """Run `work` between its intent and its outcome in the log."""
+        async with recorded_transfer(self._context, kind, reference, cause, kept=False) as transfer:
+            async with self._arrivals.held() as hold:
+                images = await work(hold, transfer)
+            with trio.CancelScope(shield=True):
+                done = ReportTransferDone(transfer_id=transfer.transfer_id, images=images)
+                await self._context.application.execute(done, *needless(self._context, kind), cause=transfer.cause)
+        return images
+
+    async def _arrived(
+        self,
+        loaded: Sequence[LoadedImage],
+        request: LoadRequest,
+        emit: Emit,
+        hold: Hold,
+        transfer: Transfer,
+    ) -> tuple[ImageID, ...]:
+        arrived = (  # Lazily, so that other tasks run between the names of two images.
+            Arrived(
+                config=image.config,
+                layers=image.layers,
+                names=_names(image.references),
+                manifest=image.manifest,
+                index=image.index,
+                attestations=image.attestations,
+            )
+            for image in loaded
+        )
+        names: set[str] = set()
+        images = []
+        for image in arrived:
+            add = await self._unpacked(image, hold, transfer, _silent if request.quiet else emit, origin="load")
+            _check_platform(add, request.platforms)
+            await self._add(image, add, names, emit, transfer.cause)
+            images.append(add.image_id)
+        return tuple(images)
+
+    async def _add(self, image: Arrived, add: AddImage, reported: set[str], emit: Emit, cause: Cause) -> None:
+        """reported: names that were reported already, because the images of an index have the same ones."""
+        fresh = [name for name in image.names if str(name) not in reported]
+        reported.update(map(str, fresh))
+        for name in fresh:
+            owner = self._context.views.images.owner(str(name))
+            if owner and owner != add.image_id:
+                moved = (
+                    f"The image {name.familiar} already exists, renaming the old one with ID {owner} to empty string"
+                )
+                await emit(messages.stream(moved + "\n"))
+        belonging = await self._belonging(image)
+        await self._additions.add(add, cause=cause, names=image.names, belonging=belonging)
+        for name in fresh:
+            await emit(messages.stream(f"Loaded image: {name.familiar}\n"))
+        if not image.names:
+            await emit(messages.stream(f"Loaded image ID: {add.image_id}\n"))
+
+    async def _belonging(self, image: Arrived) -> Belonging | None:
+        if image.index is None or image.manifest is None:
+            return None
+        parsed = parse_manifest(await self._blobs.read(image.index.digest), image.index.media_type)
+        assert isinstance(parsed, ImageIndex), "the archive's driver found images in it"
+        return Belonging(
+            index=image.index,
+            manifest=image.manifest,
+            manifests={entry.descriptor.digest: entry.descriptor for entry in parsed.entries},
+            layers=tuple(layer.blob for layer in image.layers),
+            attestations=image.attestations,
+        )
+
+    async def _unpacked(self, image: Arrived, hold: Hold, transfer: Transfer, emit: Emit, *, origin: str) -> AddImage:
+        """Unpack the image's layers. They are leased before they are stored, so that the next load can use complete
+        ones after a crash. Blobs are not leased, because the next load brings them again."""
+        config = parse_image_config(await self._blobs.read(image.config.digest))
+        check_config(config, len(image.layers))
+        wanted = wanted_layers([layer.blob for layer in image.layers], config.diff_ids)
+        chain = [layer.chain_id for layer in wanted]
+        await hold.add(layers=chain)
+        await transfer.lease(self._holds, layers=chain)
+        sizes: dict[ChainID, int] = {}
+        async with trio.open_nursery() as nursery:
+            for layer in wanted:  # the layer store unpacks several at a time, and keeps their order
+                await nursery.start(self._unpack, layer, sizes, emit, name=f"layer {short(layer.diff_id)}")
+        layers = tuple(
+            ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.blob, size=sizes[layer.chain_id])
+            for layer in wanted
+        )
+        at = self._context.clock.now_ns()
+        return add_image(config, image.config, layers, at=at, origin=origin, manifest=image.manifest)
+
+    async def _unpack(
+        self, layer: WantedLayer, sizes: dict[ChainID, int], emit: Emit, *, task_status: trio.TaskStatus[None]
+    ) -> None:
+        """`started` is called when the layer is requested, because the next one may wait for it."""
+        async with progress_of(short(layer.diff_id), "Loading layer", emit) as progress:
+            task_status.started()
+            made = await self._layers.unpack(
+                layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, progress
+            )
+        sizes[layer.chain_id] = made.size
+
+
+def _check_platform(image: AddImage, platforms: Sequence[Platform]) -> None:
+    if platforms and not any(image.platform.normalized in fallbacks(wanted) for wanted in platforms):
+        wanted = ", ".join(map(str, platforms))
+        raise Rejected(Reason.NOT_FOUND, f"image {image.image_id} is for {image.platform}, not for {wanted}")
+
+
+def _names(references: Iterable[str]) -> tuple[Reference, ...]:
+    """Return the names in an archive. Invalid names are ignored, as in moby, so that the image itself is loaded."""
+    found = []
+    for text in references:
+        try:
+            reference = parse(text).with_default_tag()
+        except Rejected:
+            continue
+        if not reference.digest:
+            found.append(reference)
+    return tuple(found)
+
+
+def _imported_config(config: ContainerConfig, platform: Platform, message: str, layer: DiffID, now_ns: int) -> bytes:
+    created = datetime.fromtimestamp(now_ns // 1_000_000_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    document = {
+        "architecture": platform.architecture,
+        **({"variant": platform.variant} if platform.variant else {}),
+        "comment": message,
+        "config": msgspec.to_builtins(config),
+        "created": created,
+        "history": [{"created": created, "comment": message}],
+        "os": platform.os,
+        "rootfs": {"type": "layers", "diff_ids": [layer]},
+    }
+    return msgspec.json.encode(document)
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+async def _silent(message: object) -> None:
+    await trio.lowlevel.checkpoint()

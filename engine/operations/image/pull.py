@@ -1,0 +1,259 @@
+"""Pulls images from a registry.
+
+Owns the steps: intent, manifest, platform, configuration, layers, one transaction. Fetched content is held until it
+belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull has found. Source: moby
+daemon/internal/distribution/pull_v2.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.image.image import AddImage, BaseImage, ImageLayer, ImageState, ImageStatus, RecordBaseImage
+from engine.aggregates.image.transfer import ReportTransferDone
+from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS
+from engine.aggregates.values.image.manifest import (
+    ImageConfig,
+    ImageIndex,
+    Manifest,
+    choose,
+    parse_image_config,
+    parse_manifest,
+)
+from engine.aggregates.values.image.platform import fallbacks
+from engine.aggregates.values.image.reference import Reference
+from engine.drivers.interfaces.registry import RemoteManifest
+from engine.errors import Reason, Rejected
+from engine.operations.context import ReactorContext
+from engine.operations.image import progress
+from engine.operations.image.additions import Additions, Belonging
+from engine.operations.image.content.downloads import Downloads
+from engine.operations.image.content.holds import Hold, Holds
+from engine.operations.image.content.layers import LayerFetch, wanted_layers
+from engine.operations.image.content.leases import superseded
+from engine.operations.image.transfers import Transfer, recorded_transfer
+from engine.planning.image.requests import PullRequest
+
+Emit = Callable[[object], Awaitable[None]]
+
+
+class Resolved(msgspec.Struct, frozen=True, kw_only=True):
+    """The registry's content for a reference. top: what the name refers to; index: the same, if it is an index; remote
+    and manifest: those of the selected image."""
+
+    top: RemoteManifest
+    index: ImageIndex | None
+    remote: RemoteManifest
+    manifest: Manifest
+
+    @property
+    def belonging(self) -> Belonging | None:
+        if self.index is None:
+            return None
+        return Belonging(
+            index=replace(self.top.descriptor, media_type=self.index.media_type),
+            manifest=replace(self.remote.descriptor, media_type=self.manifest.media_type),
+            manifests={entry.descriptor.digest: entry.descriptor for entry in self.index.entries},
+        )
+
+
+class Pulls:
+    def __init__(self, context: ReactorContext, downloads: Downloads, additions: Additions, holds: Holds) -> None:
+        self._context = context
+        self._registry = context.ports.registry
+        self._blobs = context.ports.blobs
+        self._layers = context.ports.layers
+        self._downloads = downloads
+        self._additions = additions
+        self._holds = holds
+        self._host = context.host_profile.platform
+
+    async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
+        """Pull an image (with `all_tags`: every tag of the repository). Return the id of the (last) one.
+
+        Nothing is emitted before the registry has responded, so that an error is still an HTTP status. Raises
+        PortError, Rejected. Cancelled with its client; downloads that other pulls need continue.
+        """
+        reference = request.reference
+        if not request.all_tags:
+            image_id, fresh = await self._pull_recorded(request, emit, cause)
+        else:
+            tags = await self._registry.tags(reference, request.credentials)
+            if not tags:
+                raise Rejected(Reason.NOT_FOUND, f"manifest for {reference.familiar} not found: no tags")
+            fresh = False
+            for tag in tags:
+                one = replace(request, reference=replace(reference, tag=tag, digest=""))
+                image_id, newer = await self._pull_recorded(one, emit, cause)
+                fresh = fresh or newer
+        word = "Downloaded newer image for" if fresh else "Image is up to date for"
+        await emit(progress.status(f"Status: {word} {reference.familiar}"))
+        return image_id
+
+    async def _pull_recorded(self, request: PullRequest, emit: Emit, cause: Cause) -> tuple[ImageID, bool]:
+        """Execute one pull between its intent and its outcome in the log."""
+        async with recorded_transfer(self._context, "pull", str(request.reference), cause) as transfer:
+            return await self._pull(request, emit, transfer)
+
+    async def _pull(self, request: PullRequest, emit: Emit, transfer: Transfer) -> tuple[ImageID, bool]:
+        reference = request.reference
+        resolved = await self._resolve(request)
+        repository = replace(reference, tag="", digest="")
+        await emit(progress.status(f"Pulling from {reference.path}", reference.digest or reference.tag))
+        async with self._holds.hold() as hold:
+            image = await self._image(request, resolved, hold, transfer, emit)
+            image_id = image.image_id
+            digest = resolved.top.descriptor.digest
+            fresh = self._is_news(image_id, reference, resolved)
+            ended = superseded(self._context, "pull", str(reference))
+            also: list[Command] = [ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)), *ended]
+            if request.is_base:
+                platform = request.platform or self._host
+                base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)
+                also.insert(0, RecordBaseImage(image_id=image_id, base=base))
+            await self._additions.add(
+                image,
+                cause=transfer.cause,
+                names=() if request.is_base or reference.digest else (reference,),
+                repository_digests=() if request.is_base else (replace(repository, digest=digest),),
+                also=also,
+                belonging=resolved.belonging,
+            )
+            if ended:
+                self._holds.look_again()  # an earlier attempt may have fetched content that this one did not need
+        await emit(progress.status(f"Digest: {digest}"))
+        return image_id, fresh
+
+    def _is_news(self, image_id: ImageID, reference: Reference, resolved: Resolved) -> bool:
+        """Whether the name referred to something else, or to an index of which this image was missing."""
+        images = self._context.views.images
+        state, owner = images.get(image_id), images.get(images.owner(str(reference)))
+        if state is None or owner is None:
+            return True
+        index = images.index_of(owner, str(reference))
+        return owner.image_id != image_id and (index != resolved.top.descriptor.digest or index not in state.indexes)
+
+    async def _resolve(self, request: PullRequest) -> Resolved:
+        """Fetch the manifest; for an index, the one for the platform."""
+        top = remote = await self._registry.manifest(request.reference, request.credentials)
+        index = None
+        parsed = parse_manifest(remote.body, remote.descriptor.media_type)
+        if isinstance(parsed, ImageIndex):
+            index = parsed
+            chosen = choose(parsed, request.platform or self._host)
+            inner = replace(request.reference, tag="", digest=chosen.descriptor.digest)
+            remote = await self._registry.manifest(inner, request.credentials)
+            parsed = parse_manifest(remote.body, remote.descriptor.media_type)
+            if isinstance(parsed, ImageIndex):
+                raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
+        return Resolved(top=top, index=index, remote=remote, manifest=parsed)
+
+    async def _image(
+        self, request: PullRequest, resolved: Resolved, hold: Hold, transfer: Transfer, emit: Emit
+    ) -> AddImage:
+        """Store all parts of the image."""
+        manifest = resolved.manifest
+        body = replace(resolved.remote.descriptor, media_type=manifest.media_type)
+        top = resolved.top.descriptor.digest
+        await hold.add(blobs=(top, body.digest, manifest.config.digest, *(blob.digest for blob in manifest.layers)))
+        here = self._context.views.images.get(ImageID(manifest.config.digest)) is not None
+        if not here:
+            await transfer.lease(self._holds, blobs=hold.blobs)
+        config = await self._config(request, manifest)
+        self._check(request, manifest, config)
+        wanted = wanted_layers(manifest.layers, config.diff_ids)
+        await hold.add(layers=(layer.chain_id for layer in wanted))
+        known = await self._known(ImageID(manifest.config.digest), hold)
+        if known is None:
+            await transfer.lease(self._holds, hold.blobs, hold.layers)
+        if known is not None:
+            layers, body = known.layers, known.manifest or body
+        else:
+            fetch = LayerFetch(
+                self._downloads,
+                self._blobs,
+                self._layers,
+                reference=request.reference,
+                credentials=request.credentials,
+                emit=emit,
+            )
+            layers = await fetch.run(wanted)
+        for part in (resolved.remote, resolved.top) if known is None or resolved.index is not None else ():
+            if not await self._blobs.has(part.descriptor.digest):
+                await self._blobs.ingest(_once(part.body), part.descriptor.digest)
+        return add_image(config, manifest.config, layers, at=self._context.clock.now_ns(), origin="pull", manifest=body)
+
+    async def _config(self, request: PullRequest, manifest: Manifest) -> ImageConfig:
+        if not await self._blobs.has(manifest.config.digest):
+            async with self._downloads.fetching(request.reference, manifest.config, request.credentials) as download:
+                await download.finished()
+        return parse_image_config(await self._blobs.read(manifest.config.digest))
+
+    def _check(self, request: PullRequest, manifest: Manifest, config: ImageConfig) -> None:
+        check_config(config, len(manifest.layers))
+        asked = request.platform
+        if asked is not None and not request.is_preferred and config.platform.normalized not in fallbacks(asked):
+            raise Rejected(
+                Reason.NOT_FOUND,
+                f"image with reference {request.reference.familiar} was found but its platform "
+                f"({config.platform}) does not match the specified platform ({asked})",
+            )
+
+    async def _known(self, image_id: ImageID, hold: Hold) -> ImageState | None:
+        """Return the image if it already exists and is complete. Its content is held, because its blobs may differ from
+        those of this pull."""
+        state = self._context.views.images.get(image_id)
+        if state is not None:
+            await hold.add(state.blobs, state.chain)
+            state = self._context.views.images.get(image_id)
+        if state is None or state.status is not ImageStatus.READY:
+            return None
+        for chain_id in state.chain:
+            if await self._layers.lookup(chain_id) is None:
+                return None
+        return state
+
+
+def check_config(config: ImageConfig, layers: int) -> None:
+    """Check the requirements for every image. Raises Rejected(INVALID)."""
+    if config.os != "linux":
+        raise Rejected(Reason.INVALID, f'image for "{config.os}": operating system is not supported')
+    if len(config.diff_ids) != layers:
+        raise Rejected(Reason.INVALID, "layers from manifest don't match image configuration")
+    if layers > LAYERS_MAX:
+        raise Rejected(Reason.INVALID, TOO_MANY_LAYERS)
+
+
+def add_image(
+    config: ImageConfig,
+    descriptor: Descriptor,
+    layers: tuple[ImageLayer, ...],
+    *,
+    at: int,
+    origin: str,
+    manifest: Descriptor | None,
+    parent: ImageID = ImageID(""),  # noqa: B008 - a constant of a NewType
+) -> AddImage:
+    """Return the command for an image whose parts are all in the store."""
+    return AddImage(
+        image_id=ImageID(descriptor.digest),
+        at=at,
+        platform=config.platform,
+        created_at=config.created_at,
+        layers=layers,
+        config=descriptor,
+        manifest=manifest,
+        labels=dict(config.config.labels or {}),
+        parent=parent,
+        origin=origin,
+    )
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body

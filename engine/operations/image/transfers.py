@@ -1,0 +1,85 @@
+"""Records the intent of a transfer, and its failure (engine/aggregates/image/transfer.py).
+
+The caller reports success, together with the events that it appends. The leased content of a pull survives its failure,
+so that the next attempt finds it (leases.py determines how long).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+
+import trio
+
+from engine.aggregates.catalog import TRANSFER
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.transfer import CANCELLED, BeginTransfer, LeaseContent, ReportTransferFailed
+from engine.aggregates.values.ids import ChainID, Digest
+from engine.errors import Fault, PortError, Rejected
+from engine.operations.context import ReactorContext
+from engine.operations.image.content.holds import Holds
+from engine.operations.image.content.leases import superseded
+from engine.printable import without_url_secrets
+
+NAME = "images"
+LEASE_KEPT_NS = 24 * 3600 * 1_000_000_000
+"""How long the content of a failed pull is kept, as with containerd's leases."""
+
+
+class Transfer:
+    """A transfer in progress. cause: for its events."""
+
+    def __init__(self, context: ReactorContext, transfer_id: str, cause: Cause) -> None:
+        self._context = context
+        self.transfer_id = transfer_id
+        self.cause = cause
+
+    async def lease(self, holds: Holds, blobs: Iterable[Digest] = (), layers: Iterable[ChainID] = ()) -> None:
+        """Name the content before it is fetched, which protects it from then on. Waits while a removal is discarding,
+        so lease content first, and then look for it."""
+        command = LeaseContent(transfer_id=self.transfer_id, blobs=tuple(blobs), layers=tuple(layers))
+        async with holds.lock:
+            await self._context.application.execute(command, cause=self.cause)
+
+
+@asynccontextmanager
+async def recorded_transfer(
+    context: ReactorContext, kind: str, reference: str, cause: Cause, *, kept: bool = True
+) -> AsyncIterator[Transfer]:
+    """Begin a transfer. An exception in the block is its failure; from an exception group, the most relevant one is
+    raised. kept: whether its leased content survives a failure; it always survives a crash."""
+    transfer_id = context.entropy.hex_id()
+    begin = BeginTransfer(transfer_id=transfer_id, at=context.clock.now_ns(), kind=kind, reference=reference)
+    with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
+        begun = await context.application.execute(begin, cause=cause)
+    own = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
+    try:
+        yield Transfer(context, transfer_id, own)
+    except BaseException as error:
+        failure = first_failure(error)
+        words = CANCELLED if isinstance(failure, trio.Cancelled) else without_url_secrets(str(failure))
+        with trio.CancelScope(shield=True):
+            full = isinstance(failure, PortError) and failure.fault is Fault.DISK_FULL
+            kept_until = 0 if full or not kept else context.clock.now_ns() + LEASE_KEPT_NS
+            failed = ReportTransferFailed(
+                transfer_id=transfer_id, error=words or type(failure).__name__, kept_until=kept_until
+            )
+            leases = context.application.state(TRANSFER, transfer_id).blobs
+            older = superseded(context, kind, reference) if leases and kept else ()
+            await context.application.execute(failed, *older, cause=own)
+        if failure is error or isinstance(failure, trio.Cancelled):
+            raise
+        raise failure from error
+
+
+def first_failure(error: BaseException) -> BaseException:
+    """Return the most relevant error of a group: PortError or Rejected before a bug, and any error before a
+    cancellation."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    leaves = [first_failure(each) for each in error.exceptions]
+    for kinds in ((PortError, Rejected), (Exception,)):
+        for leaf in leaves:
+            if isinstance(leaf, kinds):
+                return leaf
+    return leaves[0]

@@ -1,0 +1,1 @@
+"""Operations on networks, including those with plugins."""

@@ -1,0 +1,189 @@
+"""Keeps a ledger of grants (aggregates/network/grants.py) true, in a node's log or in the cluster's.
+
+The port calls an error `retriable` only if the request has not reached the plugin. Then nothing was granted or
+released. After any other error but a refusal, as after a crash, the outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+import trio
+
+from engine.aggregates.catalog import GRANTS
+from engine.aggregates.decider import Command
+from engine.aggregates.network.grants import (
+    BeginRequest,
+    GrantCommand,
+    GrantsState,
+    RecordGrant,
+    ReportAnswerLost,
+    ReportGrantReleased,
+    ReportRequestEnded,
+    WithdrawGrant,
+)
+from engine.aggregates.values.network.grants import Grant, bare_name
+from engine.concurrency.keyed_tasks import Turns, retry_until_done
+from engine.drivers.interfaces.network_plugins import NetworkPlugins
+from engine.drivers.interfaces.plugins import PluginRefused
+from engine.errors import PortError, Rejected
+from engine.eventlog.write.application import Application
+
+logger = logging.getLogger("ishmael.plugins")
+ANSWER_S = 2.0
+"""How long a cancelled request still waits for its answer, which would be lost otherwise."""
+RELEASE_ATTEMPTS = 3
+"""For a plugin that takes the request and gives no valid answer. It may fail on this very request every time."""
+
+
+class Execute(Protocol):
+    async def __call__(self, correlation: str, /, *commands: Command) -> object:
+        """Commit one transaction. Raises PortError."""
+        ...
+
+
+class GrantLedger:
+    """Methods wait while the log cannot be written, and raise the PortError of a plugin."""
+
+    def __init__(self, plugins: NetworkPlugins, log: Application, execute: Execute) -> None:
+        self.plugins = plugins
+        self._log = log
+        self._execute = execute
+        self._ipam_turns = Turns()
+
+    def of(self, network_id: str) -> GrantsState:
+        return self._log.state(GRANTS, network_id)
+
+    def held_by(self, network_id: str, owner: str) -> list[Grant]:
+        return [each for each in self.of(network_id).held if each.owner == owner]
+
+    async def record(self, network_id: str, grant: Grant, pool_id: str = "") -> None:
+        await self._write(RecordGrant(network_id=network_id, grant=grant, pool_id=pool_id))
+
+    @contextlib.asynccontextmanager
+    async def taking(self, network_id: str, grant: Grant) -> AsyncIterator[None]:
+        """Surround a call whose grant the engine names. The record comes first, so that no crash can lose it."""
+        await self.record(network_id, grant)
+        try:
+            yield
+        except PortError as error:
+            if _had_no_effect(error):
+                await self._write(ReportGrantReleased(network_id=network_id, grant=grant, error=error.message))
+            raise
+
+    @contextlib.asynccontextmanager
+    async def asking(self, network_id: str, asked: Grant) -> AsyncIterator[Callable[[Grant, str], None]]:
+        """Surround a call whose grant the plugin names. Yield a function that takes the grant and the id of a pool.
+        If the block then raises Rejected, the grant is recorded as withdrawn."""
+        async with self._ipam_turn(asked), _cancelled_late():
+            await self._settle(network_id)
+            await self._write(BeginRequest(network_id=network_id, grant=asked))
+            given: list[RecordGrant] = []
+            try:
+                yield lambda it, pool_id: given.append(RecordGrant(network_id=network_id, grant=it, pool_id=pool_id))
+            except PortError as error:
+                if _had_no_effect(error):
+                    await self._write(ReportRequestEnded(network_id=network_id, grant=asked, error=error.message))
+                raise
+            except Rejected as unfit:
+                withdrawals = (WithdrawGrant(network_id=network_id, grant=each.grant) for each in given)
+                ended = ReportRequestEnded(network_id=network_id, grant=asked, error=unfit.message)
+                await self._write(*given, *withdrawals, ended)
+                raise
+            await self._write(*given, ReportRequestEnded(network_id=network_id, grant=asked))
+
+    async def settle(self, network_id: str) -> None:
+        """Give an outcome to a request whose answer was lost, if there is one."""
+        if (asked := self.of(network_id).asked) is not None:
+            async with self._ipam_turn(asked):
+                await self._settle(network_id)
+
+    async def _settle(self, network_id: str) -> None:
+        asked = self.of(network_id).asked
+        if asked is None:
+            return
+        if asked.address:
+            was_refused = asked in self.of(network_id).held or self._has_other_owner(network_id, asked)
+            if not was_refused:
+                await self._call_release(network_id, asked)
+            await self._write(ReportRequestEnded(network_id=network_id, grant=asked, error="no valid answer"))
+        else:
+            words = "plugin %s may keep one %s for nobody: its answer for network %.12s (%s) was lost"
+            logger.warning(words, asked.plugin, asked.kind.value, network_id, asked.subnet or "any subnet")
+            await self._write(ReportAnswerLost(network_id=network_id, grant=asked))
+
+    async def release(self, network_id: str, grants: Sequence[Grant]) -> None:
+        """Release grants, newest first. No other task may release the same ones."""
+        for grant in reversed(grants):
+            async with self._ipam_turn(grant) if grant.subnet else contextlib.nullcontext():
+                # If this repeats a release that a crash has interrupted, the address may have a new owner.
+                has_moved = self._has_other_owner(network_id, grant)
+                error = "" if has_moved else await self._call_release(network_id, grant)
+                await self._write(ReportGrantReleased(network_id=network_id, grant=grant, error=error))
+            if error:
+                logger.warning("plugin %s has not confirmed the end of a %s: %s", grant.plugin, grant.kind.value, error)
+
+    def _ipam_turn(self, grant: Grant) -> contextlib.AbstractAsyncContextManager[None]:
+        """An IPAM plugin gets one call at a time: a release must not hit an address that it has just given anew."""
+        return self._ipam_turns.turn(bare_name(grant.plugin))
+
+    def _has_other_owner(self, network_id: str, grant: Grant) -> bool:
+        """Whether another grant has the same address from the same pool. Networks may share a pool."""
+        pool_id = self.of(network_id).pool_ids.get(grant.subnet)
+        return bool(grant.address) and any(
+            (other.address, bare_name(other.plugin)) == (grant.address, bare_name(grant.plugin))
+            and (ledger.network_id, other) != (network_id, grant)
+            for ledger in map(self.of, self._log.live(GRANTS))
+            if ledger.pool_ids.get(grant.subnet) == pool_id
+            for other in ledger.held
+        )
+
+    async def _call_release(self, network_id: str, grant: Grant) -> str:
+        """Return the plugin's error. A refusal is final, because it may mean that the plugin never had the grant."""
+        for _ in range(RELEASE_ATTEMPTS):
+            try:
+                await self.plugins.release(network_id, grant, self.of(network_id).pool_ids.get(grant.subnet, ""))
+            except PluginRefused as refusal:
+                return refusal.message
+            except PortError as error:
+                if error.retriable:
+                    raise
+                words = error.message
+            else:
+                return ""
+        return words
+
+    async def _write(self, *commands: GrantCommand) -> None:
+        correlation = f"grants:{commands[0].grant.owner or commands[0].network_id}"
+        await retry_until_done(partial(self._execute, correlation, *commands), "cannot record a grant")
+
+
+@contextlib.asynccontextmanager
+async def _cancelled_late() -> AsyncIterator[None]:
+    """A cancellation reaches the block only after ANSWER_S."""
+    scope, failure = trio.CancelScope(shield=True), None
+
+    async def watch() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            scope.deadline = trio.current_time() + ANSWER_S
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch, name="cancellation")
+        with scope:
+            try:
+                yield
+            except (PortError, Rejected) as error:  # Raised outside, so that it is in no group.
+                failure = error
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
+
+
+def _had_no_effect(error: PortError) -> bool:
+    return isinstance(error, PluginRefused) or error.retriable

@@ -1,0 +1,121 @@
+"""A node's copies of the cluster's networks, and its gateway bridge (NET-32): ordinary networks of its own log."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import NETWORK
+from engine.aggregates.network.network import (
+    CreateNetwork,
+    NetworkSettings,
+    NetworkStatus,
+    RemoveNetwork,
+    RetireNetwork,
+)
+from engine.aggregates.swarm.network import SwarmNetworkState
+from engine.aggregates.system.names import NameKind, ReserveName
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.drivers.interfaces.drivers import network_drivers
+from engine.errors import PortError, Rejected
+from engine.eventlog.network_secrets import encrypt_settings
+from engine.operations.context import ReactorContext
+from engine.planning.network.create import NewNetworks
+from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
+
+GATEWAY = CreateNetworkBody(
+    name=GATEWAY_NETWORK,
+    driver="bridge",
+    options={BRIDGE_NAME: GATEWAY_NETWORK, "com.docker.network.bridge.enable_icc": "false"},
+)
+
+
+class LocalNetworks:
+    """Methods raise Rejected and PortError."""
+
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._networks = context.views.networks
+
+    async def ensure_gateway(self, *, of_swarm: bool = True) -> None:
+        """As with Docker, a user may create this network beforehand to choose its subnet. of_swarm: it ends with
+        the node's membership."""
+        if self._networks.named(GATEWAY_NETWORK) is None:
+            await self._create(
+                NetworkID(self._context.entropy.hex_id()), await self._planned(GATEWAY), predefined=of_swarm
+            )
+
+    async def ensure(self, network: SwarmNetworkState) -> None:
+        """Does nothing while the copy of a removed network with the same name still has containers."""
+        settings, namesake = network.settings, self._networks.named(network.name)
+        if namesake is not None and namesake.settings.of_swarm:
+            await self._context.pump.until(NETWORK, namesake.network_id, lambda now: now.settled)
+            return
+        if not network.vni:
+            settings = replace(await self._planned(_request(settings)), of_swarm=True)
+        await self._create(network.id, settings)
+
+    async def remove_unused(self, kept: Collection[str]) -> None:
+        for network in self._networks:
+            if network.settings.of_swarm and network.network_id not in kept and not network.endpoints:
+                await self._remove(RemoveNetwork(network_id=network.network_id, at=self._context.clock.now_ns()))
+
+    async def remove_gateway(self) -> None:
+        """One that a user has created stays."""
+        if gateway := self._networks.named(GATEWAY_NETWORK):
+            await self._remove(RetireNetwork(network_id=gateway.network_id, at=self._context.clock.now_ns()))
+
+    async def _remove(self, command: RemoveNetwork | RetireNetwork) -> None:
+        with contextlib.suppress(Rejected):  # It has just got a container, or is being removed already.
+            await self._context.report("agent", "networks", command)
+        await self._context.pump.until(
+            NETWORK, command.network_id, lambda now: now.status is not NetworkStatus.REMOVING
+        )
+
+    async def _planned(self, body: CreateNetworkBody) -> NetworkSettings:
+        context, port = self._context, self._context.ports.networks
+        routes = await port.host_subnets()
+        planning = NewNetworks(
+            self._networks, context.config, host_routes=routes, host_id=context.engine_id, decrypt=context.vault.open
+        )
+        whole = planning.configured(body)
+        available = await network_drivers(context.ports, whole.driver, whole.ipam_driver, whole.options or {})
+        return planning.settings(body, available)
+
+    async def _create(self, network_id: NetworkID, settings: NetworkSettings, *, predefined: bool = False) -> None:
+        settings = await encrypt_settings(self._context.vault, self._context.entropy, settings)
+        create = CreateNetwork(
+            network_id=network_id, at=self._context.clock.now_ns(), settings=settings, predefined=predefined
+        )
+        await self._context.report(
+            "agent", "networks", ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id), create
+        )
+        state = await self._context.pump.until(NETWORK, network_id, lambda now: now.settled)
+        if state.error:
+            raise PortError("create network", state.error)
+
+
+def _request(settings: NetworkSettings) -> CreateNetworkBody:
+    """Return the request for a network of a local driver, whose subnets each node chooses itself (NET-40)."""
+    body = CreateNetworkBody(
+        name=settings.name,
+        driver=settings.driver,
+        internal=settings.internal,
+        attachable=settings.attachable,
+        labels=settings.labels,
+    )
+    if settings.config_from:
+        return replace(body, config_from=ConfigReference(network=settings.config_from))
+    pools = tuple(IPAMConfigBody(**msgspec.structs.asdict(pool)) for pool in settings.pools)
+    return replace(
+        body,
+        ipam=IPAMBody(driver=settings.ipam_driver, options=settings.ipam_options, config=pools),
+        options=settings.options,
+        enable_ipv4=settings.enable_ipv4,
+        enable_ipv6=settings.enable_ipv6,
+    )

@@ -1,0 +1,198 @@
+"""Networks and endpoints whose driver or addresses come from plugins (NET-39): the order of calls and events.
+
+The plugins' answers enter the log before the kernel is changed. From there on, the ports Networks and Sandboxes treat
+them like any other. An attempt that a crash has interrupted is undone and made anew, because the protocol does not say
+that calls may be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import NETWORK
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.network.network import AssignEndpoint, AssignPools, NetworkState, addressed
+from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.encrypted import Decrypt
+from engine.aggregates.values.ids import EndpointID, NetworkID
+from engine.aggregates.values.network.drivers import DEFAULT_IPAM, GATEWAY_NETWORK, NULL_IPAM
+from engine.aggregates.values.network.endpoint_options import wants_ipv6
+from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
+from engine.aggregates.values.network.grants import Grant, GrantKind
+from engine.aggregates.values.network.ports import exposed_ports, port_requests
+from engine.aggregates.values.network.subnet import Pool, claim_subnet, mac_address, overlap, parse_mac_address
+from engine.concurrency.keyed_tasks import log_failure
+from engine.drivers.interfaces.network import Join
+from engine.drivers.interfaces.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver
+from engine.errors import PortError, Reason, Rejected
+from engine.operations.container.networking.joins import NO_WISH, joins, spec_of
+from engine.operations.context import ReactorContext
+from engine.operations.network.grants import NAME, Grants
+from engine.operations.network.ipam_requests import IpamRequests
+from engine.operations.network.local_networks import LocalNetworks
+from engine.planning.network.create import taken_subnets
+from engine.planning.transactions import add_gateway
+
+_ADDRESS_SPACES = {DEFAULT_IPAM: "LocalDefault", NULL_IPAM: "null"}
+
+
+class PluggedNetworks:
+    """One per engine. Methods raise PortError or Rejected; what they have taken until then is in the ledger."""
+
+    def __init__(self, context: ReactorContext) -> None:
+        self._context, self._plugins = context, context.ports.network_plugins()
+        self.grants = Grants(context)
+        self._making_gateway = trio.Lock()
+
+    def _network(self, network_id: str) -> NetworkState:
+        return self._context.application.state(NETWORK, network_id)
+
+    def _opened(self, network: NetworkState) -> NetworkState:
+        return replace(network, settings=network.settings.opened(self._context.vault.open))
+
+    @contextlib.asynccontextmanager
+    async def _changing(self, endpoint: Endpoint) -> AsyncIterator[None]:
+        """Take grants for an endpoint. If it is released meanwhile, the reactor may have looked for them too early."""
+        try:
+            async with self.grants.turn(endpoint.network_id, endpoint.endpoint_id):
+                yield
+        finally:
+            await log_failure(partial(self.grants.release_due, endpoint.network_id), "cannot reach a network's plugin")
+
+    async def catch_up(self, network_id: str) -> None:
+        """Bring the plugins of a network, which may be removed, in line with the log."""
+        network = self._context.views.networks.get(network_id)
+        if network is not None and self.grants.ipams.awaits_replay(network_id):
+            try:
+                await self.grants.ipams.caught_up(network.settings.ipam_plugin)
+            except PortError as error:
+                raise PortError(error.operation, error.message, retriable=True) from error
+        await self.grants.release_due(network_id)
+
+    # -- networks ------------------------------------------------------------------------------------------------------
+
+    async def create(self, key: NetworkID, correlation: str) -> None:
+        """Get the pools of a network, and announce it to its driver."""
+        network = self._network(key)
+        settings, grants = network.settings, self.grants
+        await self.catch_up(key)
+        ipam = await grants.ipams.caught_up(settings.ipam_plugin) if settings.ipam_plugin else None
+        async with grants.turn(key):
+            # Pools that the log has are kept: a bridge may have their addresses already.
+            await grants.release(key, [it for it in grants.held_by(key, "") if not (it.subnet and network.assigned)])
+            if ipam is not None and not network.assigned:
+                pools = await self._pools(ipam, network)
+                await self._context.report(NAME, correlation, AssignPools(network_id=key, pools=pools))
+            if settings.driver_record.is_plugin:
+                network = self._opened(self._network(key))
+                space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.node_ipam]
+                space = GLOBAL_SPACE if settings.driver_record.spans_nodes else space
+                async with grants.taking(key, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
+                    await self._plugins.create_network(spec_of(network), network.settings.pools, space)
+
+    async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
+        key, routes = network.network_id, await self._context.ports.networks.host_subnets()
+
+        def taken() -> tuple[str, ...]:
+            return taken_subnets(each for each in self._context.views.networks if each.network_id != key)
+
+        pools = await IpamRequests(self.grants, ipam, key, self._opened(network).settings).pools(
+            lambda: (*taken(), *routes)
+        )
+        for pool in pools if network.settings.driver_record.publishes_ports else ():  # The host routes to it.
+            claim_subnet(pool.subnet, taken())
+        return pools
+
+    # -- endpoints -----------------------------------------------------------------------------------------------------
+
+    async def attach(self, state: ContainerState, endpoint: Endpoint, netns_fd: int, correlation: str) -> None:
+        """Complete an allocated endpoint in the log. `Sandboxes.leave` must follow some time, also after an error."""
+        network, sandboxes = self._network(endpoint.network_id), self._context.ports.sandboxes
+        key, settings, config = network.network_id, network.settings, _config(state, endpoint)
+        await self.catch_up(key)  # The container's last run may have had the address that it wants.
+        async with self._changing(endpoint):
+            if interrupted := self.grants.held_by(key, endpoint.endpoint_id):
+                sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
+                left = joins((endpoint,), (), (), self._context.views.networks)
+                await sandboxes.leave(state.container_id, left, sandbox_gone=False)
+                await self.grants.release(key, interrupted)
+            if settings.driver_record.is_plugin:
+                endpoint = replace(endpoint, mac_address=config.mac_address and parse_mac_address(config.mac_address))
+            if settings.node_ipam != DEFAULT_IPAM:
+                endpoint = replace(endpoint, ipv4_address="", ipv6_address="")
+            if settings.ipam_plugin:
+                endpoint = await self._with_addresses(network, state, endpoint)
+            if settings.driver_record.is_plugin:
+                sandbox_key = sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
+                driver, options = settings.driver, _options(state, endpoint, self._context.vault.open)
+                async with self._taking(driver, GrantKind.ENDPOINT, endpoint):
+                    endpoint = await self._plugins.create_endpoint(driver, endpoint, options)
+                async with self._taking(driver, GrantKind.JOIN, endpoint):
+                    endpoint = await self._plugins.join(driver, endpoint, sandbox_key, options)
+            await self._context.report(NAME, correlation, AssignEndpoint(network_id=key, endpoint=endpoint))
+
+    async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
+        settings, wanted = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
+        options, ipam = {}, await self.grants.ipams.caught_up(settings.ipam_plugin)
+        requests = IpamRequests(self.grants, ipam, network.network_id, self._opened(network).settings)
+        if ipam.needs_mac:
+            options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
+            endpoint = replace(endpoint, mac_address=options[MAC_OPTION])
+        for six in (False, True) if wants_ipv6(_config(state, endpoint).driver_opts, state.host.sysctls) else (False,):
+            address = wanted.ipv6_address if six else wanted.ipv4_address
+            pools = [
+                pool for pool in settings.pools if overlap(pool.subnet, address or ("::/0" if six else "0.0.0.0/0"))
+            ]
+            if address and not pools:
+                raise Rejected(Reason.INVALID, f"no configured subnet contains IP address {address}")
+            if pools:
+                given = await requests.address(endpoint.endpoint_id, pools, address, options)
+                endpoint = addressed(endpoint, settings, *given)
+        return endpoint
+
+    async def gateway(self) -> NetworkState:
+        """Return the gateway network, which is created if need be."""
+        async with self._making_gateway:
+            await LocalNetworks(self._context).ensure_gateway(of_swarm=False)
+        return self._context.views.networks.find(GATEWAY_NETWORK)
+
+    async def add_gateway(self, state: ContainerState, correlation: str) -> None:
+        """Put a starting container on the gateway network."""
+        context = self._context
+        network, endpoint_id = await self.gateway(), EndpointID(context.entropy.hex_id())
+        commands = add_gateway(state, network, endpoint_id, context.entropy.token(6), context.host_profile.ephemeral)
+        await context.report(NAME, correlation, *commands)
+
+    async def publish(self, state: ContainerState, join: Join) -> None:
+        """Tell a plugin that its joined endpoint carries the container's default route, and so its ports."""
+        endpoint, driver = join.endpoint, join.network.driver
+        async with self._changing(endpoint), self._taking(driver, GrantKind.CONNECTIVITY, endpoint):
+            await self._plugins.program_connectivity(
+                driver, endpoint, _options(state, endpoint, self._context.vault.open)
+            )
+
+    def _taking(self, driver: str, kind: GrantKind, endpoint: Endpoint) -> contextlib.AbstractAsyncContextManager[None]:
+        return self.grants.taking(endpoint.network_id, Grant(plugin=driver, kind=kind, owner=endpoint.endpoint_id))
+
+
+def _attachment(state: ContainerState, endpoint: Endpoint) -> NetworkAttachment:
+    requests = (*state.connecting, *state.networks)
+    return next((request for request in requests if request.network_id == endpoint.network_id), NO_WISH)
+
+
+def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:
+    return _attachment(state, endpoint).config
+
+
+def _options(state: ContainerState, endpoint: Endpoint, decrypt: Decrypt) -> EndpointOptions:
+    exposed, host = state.config.exposed_ports or {}, state.host
+    return EndpointOptions(
+        driver_options=_attachment(state, endpoint).opened(decrypt).config.driver_opts or {},
+        exposed=exposed_ports(exposed),
+        ports=port_requests(exposed, host.port_bindings or {}, host.publish_all_ports, default_addresses=("",)),
+    )

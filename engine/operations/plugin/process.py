@@ -1,0 +1,200 @@
+"""The process of a managed plugin: a container that no list shows (PLG-05). Source: moby daemon/pkg/plugin/v2.
+
+Each start has a new id that begins like the plugin's. A new engine recognises the process by that, and a late report of
+an exit cannot be taken for that of the next process.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import signal
+from functools import partial
+
+import trio
+
+from engine.aggregates.plugin import PluginState
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.logging.subject import LogSubject
+from engine.aggregates.values.plugins import Mount, PluginConfig
+from engine.concurrency.keyed_tasks import log_failure
+from engine.drivers.interfaces.plugins import METRICS, PIPES, SOCKETS, Answer, Plugin
+from engine.drivers.interfaces.runtime import Inventory, Launch, LogSpec, RootFilesystem, Stdio
+from engine.errors import PortError, Reason, Rejected
+from engine.oci import spec as oci
+from engine.operations.container.oci_process import ProcessInput, process_spec
+from engine.operations.context import ReactorContext
+
+logger = logging.getLogger("ishmael.plugins")
+LISTEN_S, STOP_S, LOOK_AGAIN_S = 30.0, 10.0, 0.02
+RESTART_S_MIN, RESTART_S_MAX = 0.1, 60.0
+_PREFIX = 32
+_OUTPUT = {"max-size": "5m", "max-file": "2"}
+_PROPAGATIONS = frozenset({"private", "rprivate", "shared", "rshared", "slave", "rslave"})
+
+
+class PluginProcess:
+    """config: with the settings applied. `ended` must be set when the process with `process_id` exits."""
+
+    def __init__(self, context: ReactorContext, state: PluginState, config: PluginConfig) -> None:
+        self._context, self._ports, self._state, self._config = context, context.ports, state, config
+        folders = self._folders = context.ports.plugin_files.folders(state.plugin_id, state.release.tree)
+        propagated = ((config.propagated_mount, folders.propagated),) if config.propagated_mount else ()
+        self.plugin = Plugin(
+            name=state.name,
+            address=f"unix://{folders.sockets}/{config.interface.socket}",
+            kinds=config.kinds,
+            folders=(*propagated, (PIPES, folders.pipes), ("/", folders.rootfs)),
+        )
+        self.process_id = ""
+        self.ended = trio.Event()
+        self.ended.set()
+        self._launching = trio.Lock()
+        self._stopped = False
+
+    def adopt(self, inventory: Inventory) -> None:
+        """Take over the process that an earlier engine started, if it runs."""
+        for each in inventory.running:
+            if each.container_id.startswith(self._state.plugin_id[:_PREFIX]):
+                self.process_id, self.ended = each.container_id, trio.Event()
+
+    async def start(self, listen_s: float = LISTEN_S) -> None:
+        """Start the process unless it runs, and wait until it listens. Raises Rejected or PortError."""
+        if METRICS in self.plugin.kinds:
+            self._ports.plugin_files.metrics_listener()
+        async with self._launching:
+            if self.ended.is_set() and not self._stopped:
+                with trio.CancelScope(shield=True):
+                    await self._launch()
+        with trio.move_on_after(listen_s):
+            while not self.ended.is_set():
+                if await self._ports.plugin_files.listens(self.plugin):
+                    return
+                await trio.sleep(LOOK_AGAIN_S)
+        how = "has ended" if self.ended.is_set() else f"does not listen on {self._config.interface.socket}"
+        raise PortError("enable plugin", f"plugin {self._state.name} {how}; its output is in {self._folders.output}")
+
+    async def try_to_start(self) -> None:
+        """Like `start`, but a failure is logged."""
+        try:
+            await self.start()
+        except (Rejected, PortError) as error:
+            logger.warning("cannot start plugin %s: %s", self._state.name, error.message)
+
+    async def keep(self) -> None:
+        """Start the process again whenever it ends, with growing delays, until `stop`."""
+        delay_s = RESTART_S_MIN
+        while True:
+            began = trio.current_time()
+            await self._tell_collector("StartMetrics")
+            await self.ended.wait()
+            delay_s = RESTART_S_MIN if trio.current_time() - began > RESTART_S_MAX else min(2 * delay_s, RESTART_S_MAX)
+            await trio.sleep(delay_s)
+            if self._stopped:
+                return
+            logger.warning("plugin %s has ended, and is started again", self._state.name)
+            await self.try_to_start()
+
+    async def _tell_collector(self, method: str) -> None:
+        """Call a method if this is a metrics plugin that runs (PLG-10). A failure is logged."""
+        if METRICS in self.plugin.kinds and not self.ended.is_set():
+            call = partial(self._ports.plugins.call, self.plugin.name, f"MetricsCollector.{method}", None, Answer)
+            with trio.move_on_after(STOP_S):
+                await log_failure(call, f"plugin {self.plugin.name}")
+
+    async def stop(self) -> None:
+        """SIGTERM, then SIGKILL. Raises PortError."""
+        self._stopped = True
+        if self.plugin.name in self._ports.plugins.active(METRICS):
+            await self._tell_collector("StopMetrics")
+        async with self._launching:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                if not self.ended.is_set():
+                    await self._ports.runtime.signal(self.process_id, number)
+                    with trio.move_on_after(STOP_S):
+                        await self.ended.wait()
+            await self._ports.plugin_files.release(self._folders)
+
+    async def _launch(self) -> None:
+        process_id = self._state.plugin_id[:_PREFIX] + self._context.entropy.hex_id()[_PREFIX:]
+        given = await self._input(process_id)
+        await self._ports.plugin_files.prepare(self._folders, propagates=bool(self._config.propagated_mount))
+        foreign = self._context.config.runtimes.get(self._context.config.default_runtime)
+        subject = LogSubject(config=_OUTPUT, container_id=process_id, name=self._state.name)
+        launch = Launch(
+            container_id=process_id,
+            run=1,
+            spec=await process_spec(self._context, given),
+            rootfs=given.rootfs,
+            stdio=Stdio(),
+            log=LogSpec(driver="json-file", path=self._folders.output, subject=subject),
+            runtime=shlex.join((foreign.path, *foreign.runtime_args)) if foreign else "native",
+        )
+        self.process_id, self.ended = process_id, trio.Event()
+        try:
+            await self._ports.runtime.start(launch)
+        except BaseException:
+            self.ended.set()
+            raise
+
+    async def _input(self, process_id: str) -> ProcessInput:
+        config, linux = self._config, self._config.linux
+        if not config.entrypoint and not config.args.value:
+            raise Rejected(Reason.INVALID, "the plugin has no entrypoint")
+        host = HostConfig(
+            cap_add=linux.capabilities,
+            pid_mode="host" if config.pid_host else "",
+            ipc_mode="host" if config.ipc_host else "private",
+            userns_mode="host",
+            init=False,
+            shm_size=self._context.config.default_shm_size_bytes,
+            security_opt=("seccomp=unconfined", "apparmor=unconfined"),  # as in moby: volume plugins mount
+            device_cgroup_rules=("a *:* rwm",) if linux.allow_all_devices else None,
+        )
+        found = [await self._ports.devices.find(each.path, each.path, "rwm") for each in linux.devices if each.path]
+        return ProcessInput(
+            owner_id=process_id,
+            config=ContainerConfig(entrypoint=config.entrypoint, cmd=config.args.value, working_dir=config.work_dir),
+            env=config.variables,
+            host=host,
+            rootfs=RootFilesystem(lowers=(), upper=self._folders.rootfs, work=""),
+            files={},
+            shared=oci.Shared(host_network=config.network.type == "host"),
+            mounts=tuple(map(_mount_point, self._mounts())),
+            devices=tuple(node for nodes in found for node in nodes),
+        )
+
+    def _mounts(self) -> list[Mount]:
+        config, folders = self._config, self._folders
+        # The pipes are read-only, so that the plugin cannot replace one by a link to a file of the host.
+        binds = [(folders.sockets, SOCKETS, "rw"), (folders.pipes, PIPES, "ro")]
+        if METRICS in config.kinds:
+            binds.insert(0, (folders.metrics, os.path.dirname(SOCKETS), "ro"))
+        if config.propagated_mount:
+            binds.append((folders.propagated, config.propagated_mount, "rshared"))
+        if config.network.type:
+            binds += [(path, path, "ro") for path in ("/etc/hosts", "/etc/resolv.conf")]
+        own = [Mount(source=source, destination=place, options=("rbind", how)) for source, place, how in binds]
+        return [*config.mounts, *own]
+
+
+def _mount_point(mount: Mount) -> MountPoint:
+    """Raises Rejected."""
+    if not mount.destination.startswith("/"):
+        raise Rejected(Reason.INVALID, f"the destination of a mount must be an absolute path: {mount.destination}")
+    if mount.type == "tmpfs":
+        return MountPoint(type="tmpfs", destination=mount.destination, options=mount.options)
+    if not {"bind", "rbind"} & {mount.type, *mount.options}:
+        raise Rejected(Reason.NOT_IMPLEMENTED, f"mounts of the type {mount.type} are not implemented for plugins")
+    if not mount.source or not mount.source.startswith("/"):
+        raise Rejected(Reason.INVALID, f"mount source is not specified for {mount.destination}")
+    return MountPoint(
+        type="bind",
+        source=mount.source,
+        destination=mount.destination,
+        rw="ro" not in mount.options,
+        non_recursive="rbind" not in mount.options,
+        propagation=next((each for each in mount.options if each in _PROPAGATIONS), ""),
+    )

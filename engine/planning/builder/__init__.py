@@ -1,0 +1,1 @@
+"""Requests for builds, and the policy of the build cache."""

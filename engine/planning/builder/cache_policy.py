@@ -1,0 +1,202 @@
+"""Decides which build results are removed, for a prune and for the regular cleanup. Pure.
+
+Source: moby/buildkit cache/manager.go (prune), moby daemon/internal/builder-next/worker/gc.go (the default policy).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import msgspec
+
+from engine.config.builder import BuilderConfig, CacheRule
+from engine.drivers.interfaces.build_trees import Disk
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp, regexp_limits
+from engine.gocompat.strconv import duration_ns
+
+HOUR_NS = 3_600 * 1_000_000_000
+NO_BOUNDS = CacheRule()
+AGES = frozenset({"until", "unused-for"})
+GIB, GB = 1 << 30, 1_000_000_000
+EASY_BYTES_MIN = 512_000_000
+EASY_SHARE = 0.138
+"""The share of the reserved size that entries which are easy to recreate may use."""
+LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
+FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
+"""Characters and terms of one request. Each term is compared with each entry, on the event loop."""
+_TERM = regexp.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
+"""Older releases of buildx send `type!=regular` as `type!==regular`."""
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of the build cache. kind: `regular` for results of steps, `source.local`, `exec.cachemount`. Times in
+    ns. shared: an image uses it, too."""
+
+    id: str
+    kind: str = REGULAR
+    description: str = ""
+    created_at: int = 0
+    used_at: int = 0
+    uses: int = 0
+    size: int = 0
+    in_use: bool = False
+    shared: bool = False
+    parents: tuple[str, ...] = ()
+
+
+class Prune(msgspec.Struct, frozen=True, kw_only=True):
+    """all: include entries that images share. unused_ns: only entries that were unused for this long. filters: in
+    BuildKit's form (`type==regular`); an entry must match one of them. Sizes in bytes, 0 for no limit. reserved: this
+    much is always kept. max_used: the most that is kept. min_free: this much of the disk should be free."""
+
+    all: bool = False
+    unused_ns: int = 0
+    filters: tuple[str, ...] = ()
+    reserved: int = 0
+    max_used: int = 0
+    min_free: int = 0
+
+
+def policy_of(config: BuilderConfig, disk: Disk) -> tuple[Prune, ...]:
+    """The rules of the regular cleanup, in order. Raises Rejected(INVALID) for an invalid filter."""
+    if not config.cleans_up:
+        return ()
+    if config.rules is None:
+        return default_policy(disk, config.bounds)
+    return tuple(
+        Prune(
+            all=rule.all,
+            unused_ns=next((duration_ns(text) for name, text in _pairs(rule.filters) if name in AGES), 0),
+            filters=(terms_of((name, value) for name, value in _pairs(rule.filters) if name not in AGES),),
+            reserved=rule.reserved,
+            max_used=rule.max_used,
+            min_free=rule.min_free,
+        )
+        for rule in config.rules
+    )
+
+
+def _pairs(filters: Iterable[str]) -> Iterator[tuple[str, str]]:
+    for text in filters:
+        name, _, value = text.partition("=")
+        yield name.strip().lower(), value.strip()
+
+
+def terms_of(filters: Iterable[tuple[str, str]]) -> str:
+    """Convert filters of Docker's API into one filter of BuildKit."""
+    return ",".join(f'{name}{"~=" if name == "id" else "=="}"{value}"' if value else name for name, value in filters)
+
+
+def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ...]:
+    """Entries that are easy to recreate are removed after two days, others after sixty days, then by size. bounds:
+    sizes to use instead of shares of the disk."""
+
+    def share(percent: int) -> int:
+        return (disk.total * percent // 100 // GIB + 1) * GB
+
+    room = Prune(reserved=bounds.reserved, max_used=bounds.max_used, min_free=bounds.min_free)
+    if room == Prune():
+        room = Prune(reserved=share(10), max_used=share(80), min_free=share(20))
+    reserved = room.reserved
+    easy = tuple(f"type=={kind}" for kind in (LOCAL, CACHE_MOUNT))
+    return (
+        Prune(filters=easy, unused_ns=48 * HOUR_NS, max_used=max(int(reserved * EASY_SHARE), EASY_BYTES_MIN)),
+        msgspec.structs.replace(room, unused_ns=60 * 24 * HOUR_NS),
+        room,
+        msgspec.structs.replace(room, all=True),
+    )
+
+
+def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> tuple[Record, ...]:
+    """The entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
+    matches = matcher(prune.filters)
+    total = sum(record.size for record in records)
+    kept = _kept_bytes(total, prune, disk)
+    candidates = [
+        record
+        for record in records
+        if not record.in_use
+        and (prune.all or not record.shared)
+        and now_ns - record.used_at >= prune.unused_ns
+        and matches(record)
+    ]
+    gone: list[Record] = []
+    # Of entries with the same age, the newest is removed first: older ones may be its parents.
+    for record in sorted(candidates, key=lambda one: (one.used_at, -one.created_at)):
+        if kept is not None and total <= kept:
+            break
+        gone.append(record)
+        total -= record.size
+    return tuple(gone)
+
+
+def _kept_bytes(total: int, prune: Prune, disk: Disk) -> int | None:
+    """The total size at which a prune stops; None if there is no limit."""
+    if not (prune.reserved or prune.max_used or prune.min_free):
+        return None
+    kept = prune.max_used
+    excess = prune.min_free - disk.free
+    if excess > 0:
+        kept = min(kept, total - excess) if kept else total - excess
+    return max(kept, prune.reserved)
+
+
+Terms = tuple[tuple[str, str, str], ...]
+
+
+def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
+    """Parse filters such as `type==regular,id~=ab`. An entry must match all terms of one filter, if there is any.
+    Raises Rejected(INVALID), also beyond the limits. So does the returned function, when its searches take too long."""
+    if sum(map(len, filters)) > FILTERS_LENGTH_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter: more than {FILTERS_LENGTH_MAX} characters")
+    parsed = [_terms(text) for text in filters if text]
+    if sum(map(len, parsed)) > TERMS_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter: more than {TERMS_MAX} terms")
+    texts = [wanted for terms in parsed for _, operator, wanted in terms if operator == "~="]
+    try:
+        compiled = regexp_limits.all_compiled(texts)
+    except ValueError as error:
+        raise Rejected(Reason.INVALID, str(error)) from error
+    budget = regexp_limits.SearchBudget()
+
+    def fits(record: Record, field: str, operator: str, wanted: str) -> bool:
+        value = _FIELDS[field](record)
+        if operator == "~=":
+            try:
+                return budget.matches(compiled[wanted], value)
+            except regexp.PatternTooLargeError as error:
+                raise Rejected(Reason.INVALID, f"invalid filter: {error}") from error
+        return (value == wanted) is (operator == "==") if operator else bool(value)
+
+    return lambda record: not parsed or any(all(fits(record, *term) for term in terms) for terms in parsed)
+
+
+def _terms(text: str) -> Terms:
+    terms, position = [], 0
+    while position < len(text):
+        found = _TERM.match(text, position)
+        if found is None or found[1] not in _FIELDS:
+            raise Rejected(Reason.INVALID, f"invalid filter {text!r}")
+        terms.append((found[1], found[2] or "", (found[3] or "").strip().strip('"')))
+        position = found.end() + 1
+    return tuple(terms)
+
+
+_FIELDS: dict[str, Callable[[Record], str]] = {
+    "id": lambda record: record.id,
+    "parent": lambda record: " ".join(record.parents),
+    "parents": lambda record: " ".join(record.parents),
+    "type": lambda record: record.kind,
+    "description": lambda record: record.description,
+    "inuse": lambda record: "true" if record.in_use else "",
+    "shared": lambda record: "true" if record.shared else "",
+    "private": lambda record: "" if record.shared else "true",
+    "mutable": lambda record: "true" if record.kind == CACHE_MOUNT else "",
+    "immutable": lambda record: "" if record.kind == CACHE_MOUNT else "true",
+}
+
+
+def without(records: Iterable[Record], gone: Sequence[Record]) -> Iterator[Record]:
+    ids = {record.id for record in gone}
+    return (record for record in records if record.id not in ids)

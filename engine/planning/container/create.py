@@ -1,0 +1,295 @@
+"""Plans a new container: its configuration, networks, mounts and links, from a request and the projections. Pure.
+
+Owns the daemon's defaults and the order of checks (CTR-01..07); the rules themselves are beside the container
+aggregate.
+Does not know: HTTP, the kernel, keys, the log. The caller passes in names and ids.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.log_options import check_log_options, with_daemon_defaults
+from engine.aggregates.container.mount_rules import following_data_root, mount_points
+from engine.aggregates.container.rules import HOST_NETWORK_AND_LINKS, RuleFacts, check, check_namespaces
+from engine.aggregates.container.shared_namespaces import Kind, donors
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.values.container.config import (
+    ContainerConfig,
+    EndpointConfig,
+    HostConfig,
+    LogConfig,
+    NetworkingConfig,
+    RestartPolicy,
+)
+from engine.aggregates.values.container.links import Link, parse_link
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
+from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeName, short
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.network.ports import exposed_ports, port_requests
+from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
+from engine.aggregates.volume import CreateVolume
+from engine.config.daemon import DaemonConfig
+from engine.errors import Reason, Rejected
+from engine.planning.network.ipam import check_endpoint
+from engine.planning.volume import check_driver, mount_options
+from engine.projections.containers import Containers
+from engine.projections.images import Images
+from engine.projections.networks import Networks
+from engine.projections.volumes import Volumes
+
+ANONYMOUS_LABEL = "com.docker.volume.anonymous"
+
+
+class Living(Protocol):
+    """The projections that a plan reads."""
+
+    @property
+    def containers(self) -> Containers: ...
+
+    @property
+    def images(self) -> Images: ...
+
+    @property
+    def networks(self) -> Networks: ...
+
+    @property
+    def volumes(self) -> Volumes: ...
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """The client's request. networking: networks in addition to the network mode's."""
+
+    config: ContainerConfig
+    host: HostConfig
+    networking: NetworkingConfig = NetworkingConfig()
+    task_files: frozenset[str] = frozenset()
+    """The sources of those mounts that are a task's secrets and configs."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """command: has no name yet if the client gave none, and no environment, which is encrypted later."""
+
+    command: CreateContainer
+    env: tuple[str, ...]
+    warnings: tuple[str, ...]
+
+
+class NewContainers:
+    """hostname: the host's own. new_name: returns a new name for an anonymous volume with each call."""
+
+    def __init__(
+        self, views: Living, daemon: DaemonConfig, facts: RuleFacts, *, hostname: str, new_name: Callable[[], str]
+    ) -> None:
+        self._views = views
+        self._daemon = daemon
+        self._facts = facts
+        self._hostname = hostname
+        self._new_name = new_name
+
+    def plan(
+        self,
+        request: Request,
+        image: ImageState,
+        config: ContainerConfig,
+        container_id: ContainerID,
+        *,
+        name: str,
+        at: int,
+    ) -> Plan:
+        """Plan one container. config: the request's, merged with the image's (merge.py). Raises Rejected for the first
+        broken rule."""
+        host, warnings = self.checked(request, config)
+        check_log_options(host.log_config, self._facts.log_drivers)
+        port_requests(config.exposed_ports or {}, host.port_bindings or {}, host.publish_all_ports)
+        # Images may expose ranges, but clients parse each key of a container as one port.
+        config = replace(config, exposed_ports={port: {} for port in exposed_ports(config.exposed_ports or ())} or None)
+        config = self._with_hostname(config, host, container_id)
+        mounts = self._mounts(config, host)
+        runtime = host.runtime or self._daemon.default_runtime
+        if runtime in self._daemon.runtimes and any(point.subpath or point.type == "image" for point in mounts):
+            raise Rejected(Reason.NOT_IMPLEMENTED, f"runtime {runtime}: no mounts of images and of subpaths")
+        command = CreateContainer(
+            container_id=container_id,
+            at=at,
+            name=name,
+            image_id=image.image_id,
+            layers=image.chain,
+            config=replace(config, env=None),
+            env=None,
+            host=host,
+            networks=self._attachments(host, request.networking),
+            mounts=tuple(replace(each, is_task_file=each.source in request.task_files) for each in mounts),
+            selinux=self._labels(host, container_id),
+            links=self._links(host),
+            platform=image.platform.os if image.platform is not None else "linux",
+            runtime=runtime,
+        )
+        return Plan(command=command, env=config.env or (), warnings=warnings)
+
+    def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
+        """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
+        check_namespaces(request.config, request.host)
+        return check(config, self._with_defaults(request.host), self._facts)
+
+    def _labels(self, host: HostConfig, container_id: ContainerID) -> SecurityLabels | None:
+        if self._facts.selinux is None:
+            return None
+        used = {state.selinux.level for state in self._views.containers if state.selinux}
+        shared = [self._named(name).selinux for kind, name in donors(host).items() if kind is not Kind.NETWORK]
+        return labels_of(host, self._facts.selinux, unused_level(container_id, used), shared)
+
+    def _with_defaults(self, host: HostConfig) -> HostConfig:
+        daemon = self._daemon
+        mode = host.network_mode if host.network_mode not in ("", "default") else "bridge"
+        log = with_daemon_defaults(host.log_config, LogConfig(type=daemon.log_driver, config=daemon.log_opts))
+        return replace(
+            host,
+            network_mode=self._resolved(mode),
+            pid_mode=self._resolved(host.pid_mode),
+            ipc_mode=self._resolved(host.ipc_mode) or daemon.default_ipc_mode,
+            cgroupns_mode=host.cgroupns_mode
+            or (daemon.default_cgroupns_mode if self._facts.cgroup_v2 or not host.privileged else "")
+            or ("private" if self._facts.cgroup_v2 else "host"),
+            shm_size=host.shm_size or daemon.default_shm_size_bytes,
+            memory_swap=host.memory_swap or (2 * host.memory if host.memory > 0 else 0),
+            oom_kill_disable=bool(host.oom_kill_disable),
+            pids_limit=host.pids_limit if host.pids_limit is not None and host.pids_limit > 0 else None,
+            log_config=log,
+            restart_policy=replace(host.restart_policy, name=host.restart_policy.name or "no")
+            if host.restart_policy != RestartPolicy()
+            else RestartPolicy(name="no"),
+        )
+
+    def _resolved(self, mode: str) -> str:
+        """Replace the name in `container:web` by the container's id, so that the mode stays valid after a rename."""
+        kind, _, reference = mode.partition(":")
+        if kind != "container" or not reference:
+            return mode
+        return f"container:{self._named(reference).container_id}"
+
+    def _named(self, reference: str) -> ContainerState:
+        """Find another container that the request names. Raises INVALID instead of NOT_FOUND, because clients take a
+        404 for a missing image and pull it."""
+        try:
+            return self._views.containers.find(reference)
+        except Rejected as error:
+            raise Rejected(Reason.INVALID, error.message) from error
+
+    def _with_hostname(self, config: ContainerConfig, host: HostConfig, container_id: ContainerID) -> ContainerConfig:
+        if config.hostname:
+            return config
+        if host.network_mode.startswith("container:"):
+            donor: ContainerState = self._views.containers.find(host.network_mode.partition(":")[2])
+            return replace(config, hostname=donor.config.hostname)
+        own = self._hostname if host.network_mode == "host" or host.uts_mode == "host" else short(container_id)
+        return replace(config, hostname=own)
+
+    def _mounts(self, config: ContainerConfig, host: HostConfig) -> tuple[MountPoint, ...]:
+        def mounts_of(reference: str) -> tuple[MountPoint, ...]:
+            return self._named(reference).mounts
+
+        points = mount_points(config, host, new_name=self._new_name, mounts_of=mounts_of)
+        return tuple(self._with_source(following_data_root(point, host, self._daemon.data_root)) for point in points)
+
+    def _with_source(self, point: MountPoint) -> MountPoint:
+        if point.type == "image":
+            image = self._views.images.find(point.source)
+            return replace(point, image_id=image.image_id, layers=image.chain)
+        if point.type != "volume":
+            return point
+        existing = self._views.volumes.get(VolumeName(point.name))
+        if existing is not None and point.driver in (LOCAL.name, existing.driver.removesuffix(":latest")):
+            point = replace(point, driver=existing.driver)  # `-v name:/path` means the volume of any driver
+        if existing is None:
+            drivers, quotas = self._facts.volume_drivers, self._facts.volume_quotas
+            check_driver(point.name, point.driver, point.volume_options or {}, drivers, quotas=quotas)
+        return replace(point, source=f"{self._daemon.data_root}/volumes/{point.name}/_data")
+
+    def _attachments(self, host: HostConfig, networking: NetworkingConfig) -> tuple[NetworkAttachment, ...]:
+        """Return the requested networks: first the network mode's, then the others in the given order (NET-21). If
+        other networks are named and the network mode's is not among them, the container joins only those."""
+        given: Mapping[str, EndpointConfig | None] = networking.endpoints_config or {}
+        if host.network_mode.startswith("container:"):
+            return ()
+        named = not given or any(self._same_network(name, host.network_mode) for name in given)
+        wished = {host.network_mode: EndpointConfig()} if named or host.network_mode in ("host", "none") else {}
+        for name, config in given.items():
+            key = host.network_mode if self._same_network(name, host.network_mode) else name
+            wished[key] = config or EndpointConfig()
+        return tuple(self._attachment(name, config, host) for name, config in wished.items())
+
+    def _same_network(self, one: str, other: str) -> bool:
+        if one == other or (one == "default" and other == "bridge"):
+            return True
+        first, second = (self._views.networks.lookup(name) for name in (one, other))
+        return first is not None and first is second
+
+    def _attachment(self, name: str, config: EndpointConfig, host: HostConfig) -> NetworkAttachment:
+        network = self._views.networks.lookup(name)
+        if host.links and name == host.network_mode and not config.links and host.on_user_network:
+            # On a user's network, `--link` is a setting of the endpoint. The CLI sends it in both places.
+            config = replace(config, links=host.links)
+        try:
+            check_endpoint(network, config)
+        except Rejected as error:
+            raise Rejected(error.reason, f"invalid config for network {name}: {error.message}") from error
+        return NetworkAttachment(name=name if network is None else network.settings.name, config=config)
+
+    def _links(self, host: HostConfig) -> tuple[Link, ...]:
+        """CTR-44: legacy links, which apply only to the default network. Source: moby daemon/daemon_unix.go
+        registerLinks."""
+        found: dict[str, Link] = {}
+        for text in host.links or ():
+            name, alias = parse_link(text)
+            if host.on_user_network:
+                continue
+            linked = self._linked(name)
+            while linked.host.network_mode.startswith("container:"):
+                linked = self._linked(linked.host.network_mode.partition(":")[2])
+            if linked.host.network_mode == "host":
+                raise Rejected(Reason.INVALID, HOST_NETWORK_AND_LINKS)
+            found.setdefault(alias, Link(container_id=linked.container_id, name=linked.name, alias=alias))
+        return tuple(found.values())
+
+    def _linked(self, name: str) -> ContainerState:
+        try:
+            return self._named(name)
+        except Rejected as error:
+            raise Rejected(error.reason, f"could not get container for {name}: {error.message}") from error
+
+
+def volumes_of(command: CreateContainer, drivers: Mapping[str, VolumeDriver] = DOCKERS) -> tuple[CreateVolume, ...]:
+    """Return commands for the volumes that a container needs, each once. Existing volumes are unchanged."""
+    volumes: dict[str, CreateVolume] = {}
+    for point in command.mounts:
+        if point.type == "volume" and point.name not in volumes:
+            labels = {**(point.volume_labels or {}), **({ANONYMOUS_LABEL: ""} if point.anonymous else {})}
+            volumes[point.name] = CreateVolume(
+                name=VolumeName(point.name),
+                at=command.at,
+                driver=point.driver,
+                options=point.volume_options or {},
+                labels=labels,
+                anonymous=point.anonymous,
+                mount_options=mount_options(point.driver, point.volume_options or {}, drivers),
+            )
+    return tuple(volumes.values())
+
+
+def checked_name(name: str) -> str:
+    """Return a container's name without its slash. Raises Rejected(INVALID) in moby's words."""
+    bare = name.removeprefix("/")
+    if not RESTRICTED_NAME.fullmatch(bare):
+        raise Rejected(
+            Reason.INVALID,
+            f"Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed",
+        )
+    return bare

@@ -1,0 +1,1 @@
+"""Requests and plans for images."""

@@ -1,0 +1,48 @@
+"""Requests about images: one value for each verb, passed from the route to the reactor that performs it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import Reference
+from engine.drivers.interfaces.registry import Credentials
+
+
+class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """`docker pull`. platform: None selects the host's, and accepts any platform of an image without an index.
+    all_tags: pull all tags of the repository. is_preferred: an image without an index may also have another
+    platform. is_base: a build needs the image, which gets no name."""
+
+    reference: Reference
+    platform: Platform | None = None
+    credentials: Credentials | None = None
+    all_tags: bool = False
+    is_preferred: bool = False
+    is_base: bool = False
+
+
+class PushRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """`docker push`. reference: without a tag it stands for all tags of the repository. platform: push only this image
+    of an index."""
+
+    reference: Reference
+    platform: Platform | None = None
+    credentials: Credentials | None = None
+
+
+class LoadRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """`docker load`. quiet: no progress of layers. platforms: load only these images of an index."""
+
+    quiet: bool = True
+    platforms: tuple[Platform, ...] = ()
+
+
+class ImportRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """`docker import`. url: of the archive, "" if it is the request's body. changes: Dockerfile instructions."""
+
+    platform: Platform
+    reference: Reference | None = None
+    message: str = ""
+    changes: tuple[str, ...] = ()
+    url: str = ""

@@ -1,0 +1,152 @@
+"""Plans a new network: its settings, with subnets that do not overlap another network's. Pure.
+
+Owns the checks over all networks, and the defaults from the engine's configuration. Does not know: HTTP, the kernel,
+the log. The caller passes in the destinations of the host's routes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
+from engine.aggregates.values.encrypted import Decrypt
+from engine.aggregates.values.network.bridge_options import needs_gateway
+from engine.aggregates.values.network.drivers import (
+    BRIDGE,
+    BUILT_IN,
+    DEFAULT_IPAM,
+    DOCKERS,
+    NULL_IPAM,
+    OVERLAY,
+    Available,
+    NetworkDriver,
+)
+from engine.aggregates.values.network.subnet import AddressPool, Pool
+from engine.config.daemon import DaemonConfig
+from engine.errors import Reason, Rejected
+from engine.planning.network import config_networks
+from engine.planning.network import ipam as subnets
+from engine.planning.network.requests import CreateNetworkBody, IPAMBody
+from engine.projections.networks import Networks
+
+PREDEFINED_NAMES = frozenset({"bridge", "host", "none", "default"})
+_NULL_POOLS = (Pool(subnet="0.0.0.0/0"), Pool(subnet="::/0"))
+
+
+def is_for_swarm(body: CreateNetworkBody) -> bool:
+    return not body.config_only and (body.ingress or body.scope == "swarm" or body.driver == OVERLAY.name)
+
+
+class NewNetworks:
+    """networks: all existing ones. host_id: determines the host's own IPv6 pool."""
+
+    def __init__(
+        self,
+        networks: Networks,
+        daemon: DaemonConfig,
+        *,
+        host_routes: Sequence[str],
+        host_id: str,
+        decrypt: Decrypt,
+    ) -> None:
+        self._networks = networks
+        self._daemon = daemon
+        self._host_routes = tuple(host_routes)
+        self._host_id = host_id
+        self._decrypt = decrypt
+
+    def check(self, body: CreateNetworkBody) -> None:
+        """Make the checks that need no subnet. Raises Rejected."""
+        if not body.name.strip():
+            raise Rejected(Reason.INVALID, "invalid network name: name is empty")
+        if body.name in PREDEFINED_NAMES:
+            raise Rejected(Reason.FORBIDDEN, f"operation is not permitted on predefined {body.name} network ")
+        if self._networks.named(body.name) is not None:
+            raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
+        config_networks.check(body)
+        if is_for_swarm(body):
+            raise Rejected(Reason.FORBIDDEN, "only a manager can create a network of a swarm")
+
+    def configured(self, body: CreateNetworkBody) -> CreateNetworkBody:
+        """Return the request with the settings of its configuration network, if it names one. Raises Rejected."""
+        source = config_networks.source_of(body)
+        return (
+            config_networks.configured(body, self._config_network(source).settings.opened(self._decrypt))
+            if source
+            else body
+        )
+
+    def settings(self, body: CreateNetworkBody, available: Available = BUILT_IN) -> NetworkSettings:
+        """Return the settings for a body that `check` accepted. Raises Rejected."""
+        source, body = config_networks.source_of(body), self.configured(body)
+        driver = config_networks.DRIVER if body.config_only else body.driver or BRIDGE.name
+        if not body.config_only:
+            subnets.check_drivers(body, available)
+            subnets.check_parent(body, [(state.network_id, state.settings) for state in self._networks])
+        defaults = {} if source else self._daemon.default_network_opts.get(body.driver or BRIDGE.name, {})
+        options = {**defaults, **(body.options or {})}
+        enable_ipv4, enable_ipv6 = subnets.families(body, options)
+        ipam = body.ipam or IPAMBody()
+        facts = None if driver in DOCKERS else available.drivers[driver]
+        pools = self._pools(body, facts or DOCKERS[driver], enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+        subnets.check_default_gateways(driver, pools, internal=body.internal)
+        settings = NetworkSettings(
+            name=body.name,
+            driver=driver,
+            pools=pools,
+            internal=body.internal,
+            attachable=body.attachable,
+            enable_ipv4=enable_ipv4,
+            enable_ipv6=enable_ipv6,
+            ipam_driver=body.ipam_driver,
+            ipam_options=None if ipam.options is None else dict(ipam.options),
+            options=options,
+            labels=dict(body.labels or {}),
+            config_only=body.config_only,
+            config_from=source,
+            driver_facts=facts,
+        )
+        subnets.check_bridge(settings, [(state.network_id, state.settings) for state in self._networks])
+        return settings
+
+    def _config_network(self, name: str) -> NetworkState:
+        found = self._networks.named(name)
+        if found is None or not found.settings.config_only or found.status is not NetworkStatus.READY:
+            raise Rejected(Reason.NOT_FOUND, f'configuration network "{name}" does not exist')
+        return found
+
+    def _pools(
+        self, body: CreateNetworkBody, driver: NetworkDriver, *, enable_ipv4: bool, enable_ipv6: bool
+    ) -> tuple[Pool, ...]:
+        ipam = body.ipam or IPAMBody()
+        asked = subnets.asked_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+        if body.config_only:
+            return asked
+        if body.ipam_driver != DEFAULT_IPAM:  # A plugin is asked later, by the reactor.
+            pools = _NULL_POOLS if body.ipam_driver == NULL_IPAM else asked
+            return tuple(pool for pool in pools if (enable_ipv6 if ":" in pool.subnet else enable_ipv4))
+        configured = self._daemon.default_address_pools
+        space = subnets.AddressSpace(
+            networks=taken_subnets(self._networks),
+            host_routes=self._host_routes,
+            pools=tuple(AddressPool(base=pool.base, size=pool.size) for pool in configured),
+            host_id=self._host_id,
+        )
+        named = {pool.gateway for pool in asked}
+
+        def has_gateway(six: bool) -> bool:
+            needed = needs_gateway(body.options or {}, 6 if six else 4, internal=body.internal)
+            return needed and driver.has_gateway(six=six)
+
+        return tuple(
+            pool if pool.gateway in named or has_gateway(":" in pool.subnet) else replace(pool, gateway="")
+            for pool in subnets.choose_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6, space=space)
+        )
+
+
+def taken_subnets(networks: Iterable[NetworkState]) -> tuple[str, ...]:
+    """Configuration networks use no subnet, and plugins say "any address" with the prefix length 0."""
+    pools = (pool for state in networks if not state.settings.config_only for pool in state.settings.pools)
+    return tuple(pool.subnet for pool in pools if not pool.subnet.endswith("/0"))

@@ -1,0 +1,248 @@
+"""Turns a request's IPAM settings into the pools of a network, and checks requests for addresses on an existing
+network.
+
+Pure: AddressSpace contains what is taken. Error messages are moby's. Source: moby api/types/network (ValidateIPAM),
+daemon/network.go, libnetwork/ipams/defaultipam.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import ip_address, ip_network
+
+import msgspec
+
+from engine.aggregates.network.network import NetworkSettings, NetworkState
+from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.container.links import parse_link
+from engine.aggregates.values.ids import NetworkID, short
+from engine.aggregates.values.network import endpoint_options
+from engine.aggregates.values.network.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS, TRUE
+from engine.aggregates.values.network.drivers import BRIDGE, HOST, NULL_IPAM, Available
+from engine.aggregates.values.network.subnet import (
+    AddressPool,
+    Pool,
+    choose_subnet,
+    claim_subnet,
+    ipam_errors,
+    make_pool,
+    parse_address,
+    parse_mac_address,
+    unique_local_pool,
+)
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
+
+ENABLE_IPV4 = "com.docker.network.enable_ipv4"
+ENABLE_IPV6 = "com.docker.network.enable_ipv6"
+_IPV4_MAPPED = ip_network("::ffff:0:0/96")
+POOLS_MAX, AUXILIARY_ADDRESSES_MAX = 128, 4096
+INTERFACE_NAME = regexp.compile(r"[^\s/:%*\"\\\x00-\x1f]{1,15}")
+"""Names that the kernel accepts (net/core/dev.c, dev_valid_name) and that have no special meaning in nftables."""
+
+
+class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
+    """What the choice of a subnet depends on. networks: subnets of all networks. host_routes: destinations of the
+    host's routes. pools: the configured ones (`base`, `size`), IPv4 and IPv6. host_id: determines the host's own IPv6
+    pool."""
+
+    networks: tuple[str, ...]
+    host_routes: tuple[str, ...]
+    pools: tuple[AddressPool, ...]
+    host_id: str
+
+    def of(self, *, six: bool) -> tuple[AddressPool, ...]:
+        pools = tuple(pool for pool in self.pools if (":" in pool.base) == six)
+        return pools if pools or not six else (unique_local_pool(self.host_id),)
+
+
+def check_drivers(body: CreateNetworkBody, available: Available) -> None:
+    """Raises Rejected for network drivers and IPAM drivers that do not exist, or not together."""
+    driver, drivers = body.driver or BRIDGE.name, available.drivers
+    if driver in drivers and not drivers[driver].has_interfaces:
+        raise Rejected(Reason.FORBIDDEN, f'only one instance of "{driver}" network is allowed')
+    if driver not in drivers:
+        raise Rejected(Reason.NOT_FOUND, f"could not find plugin {driver} in v1 plugin registry: plugin not found")
+    ipam = body.ipam_driver
+    if ipam not in available.ipams:
+        raise Rejected(Reason.NOT_FOUND, f"could not find plugin {ipam} in v1 plugin registry: plugin not found")
+    if ipam == NULL_IPAM and not drivers[driver].is_plugin:
+        raise Rejected(Reason.INVALID, f"ipv4 pool is empty: the driver {driver} needs addresses")
+    if ipam == NULL_IPAM and body.ipam is not None and body.ipam.config:
+        raise Rejected(Reason.INVALID, "null ipam driver does not handle specific address pool requests")
+    if ipam == NULL_IPAM and drivers[driver].spans_nodes:
+        raise Rejected(Reason.INVALID, "error during lookup of plugin null: a network that spans nodes needs addresses")
+
+
+def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
+    """An interface of the host can be the parent of at most one network of each driver. Raises Rejected in moby's
+    words."""
+    parent = (body.options or {}).get("parent", "")
+    for network_id, settings in networks:
+        is_same = body.driver == settings.driver and settings.options.get("parent") == parent
+        if parent and is_same and not settings.driver_record.is_plugin:
+            name = f"{settings.driver_record.parent}{network_id[:12]}"
+            raise Rejected(Reason.SYSTEM, f"network {name} is already using parent interface {parent}")
+
+
+def families(body: CreateNetworkBody, options: dict[str, str]) -> tuple[bool, bool]:
+    """Return (IPv4, IPv6) from the body, else from the driver options, else only IPv4. Removes from `options` what the
+    body sets."""
+    found = []
+    for said, option, default in ((body.enable_ipv4, ENABLE_IPV4, True), (body.enable_ipv6, ENABLE_IPV6, False)):
+        if said is not None:
+            options.pop(option, None)
+            found.append(said)
+        elif option in options:
+            found.append(_boolean(option, options[option]))
+        else:
+            found.append(default)
+    if not any(found):
+        raise Rejected(Reason.INVALID, "IPv4 or IPv6 must be enabled")
+    return found[0], found[1]
+
+
+def _boolean(option: str, text: str) -> bool:
+    if text in TRUE:
+        return True
+    if text in ("0", "f", "F", "false", "FALSE", "False"):
+        return False
+    raise Rejected(Reason.INVALID, f'driver-opt "{option}" is not a valid bool')
+
+
+def check_default_gateways(driver: str, pools: Sequence[Pool], *, internal: bool) -> None:
+    """An internal bridge has no gateway. Raises Rejected(INVALID) if one is set."""
+    named = any(name in pool.auxiliary for pool in pools for name in DEFAULT_GATEWAYS.values())
+    if driver == BRIDGE.name and internal and named:
+        raise Rejected(Reason.INVALID, "no gateway can be set on an internal bridge network")
+
+
+def check_bridge(settings: NetworkSettings, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
+    """A bridge belongs to one network, and a network has one subnet per address family. Raises Rejected(FORBIDDEN) in
+    moby's words."""
+    if settings.driver != BRIDGE.name or settings.config_only:
+        return
+    if len(settings.pools) > len({":" in pool.subnet for pool in settings.pools}):
+        raise Rejected(Reason.FORBIDDEN, "bridge driver doesn't support multiple subnets")
+    bridge = settings.options.get(BRIDGE_NAME)
+    if bridge in (".", "..") or (bridge and not INTERFACE_NAME.fullmatch(bridge)):
+        raise Rejected(Reason.INVALID, f"invalid bridge name {bridge!r}: no interface can have it")
+    for network_id, other in networks:
+        if bridge and not other.config_only and bridge == (other.options.get(BRIDGE_NAME) or f"br-{short(network_id)}"):
+            raise Rejected(
+                Reason.FORBIDDEN,
+                f"cannot create network {settings.name} ({bridge}): conflicts with network {network_id} ({bridge}): "
+                "networks have same bridge name",
+            )
+
+
+def choose_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool, space: AddressSpace) -> tuple[Pool, ...]:
+    """Return the pools of a network, IPv4 first. Raises Rejected: INVALID, FORBIDDEN (overlap)."""
+    asked = tuple(ipam.config or ())
+    validate(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    pools: list[Pool] = []
+    for six, enabled in ((False, enable_ipv4), (True, enable_ipv6)):
+        if not enabled:
+            continue
+        mine = [config for config in asked if (":" in config.subnet) == six]
+        for config in mine or [IPAMConfigBody()]:
+            pools.append(_pool(config, six=six, space=space, others=pools))
+    return tuple(pools)
+
+
+def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tuple[Pool, ...]:
+    """Return the pools of a configuration network: as requested, without choosing subnets. Raises Rejected(INVALID)."""
+    asked = tuple(ipam.config or ())
+    validate(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    return tuple(
+        Pool(
+            subnet=config.subnet,
+            gateway=config.gateway,
+            ip_range=config.ip_range,
+            auxiliary=dict(config.auxiliary or {}),
+        )
+        for config in asked
+    )
+
+
+def validate(asked: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6: bool) -> None:
+    """Raise one Rejected with all errors, as `docker network create` shows them."""
+    if len(asked) > POOLS_MAX:
+        raise Rejected(Reason.INVALID, f"a network can have at most {POOLS_MAX} subnets")
+    if sum(len(config.auxiliary or ()) for config in asked) > AUXILIARY_ADDRESSES_MAX:
+        raise Rejected(Reason.INVALID, f"a network can have at most {AUXILIARY_ADDRESSES_MAX} auxiliary addresses")
+    errors: list[str] = []
+    for config in asked:
+        if not config.subnet:
+            errors.append("invalid subnet : invalid CIDR block notation")
+            continue
+        if ":" in config.subnet and not enable_ipv6:
+            continue  # moby ignores IPv6 settings if IPv6 is off.
+        errors += ipam_errors(
+            config.subnet, gateway=config.gateway, ip_range=config.ip_range, auxiliary=config.auxiliary
+        )
+    if not errors and not enable_ipv4 and any(config.subnet and ":" not in config.subnet for config in asked):
+        errors.append("IPv4 configuration is given and IPv4 is not enabled")
+    if errors:
+        raise Rejected(Reason.INVALID, "invalid network config:\n" + "\n".join(errors))
+
+
+def _pool(config: IPAMConfigBody, *, six: bool, space: AddressSpace, others: Sequence[Pool]) -> Pool:
+    taken = (*space.networks, *(pool.subnet for pool in others))
+    base, _, size = config.subnet.partition("/")
+    if config.subnet and not ip_address(base).is_unspecified:
+        subnet = claim_subnet(config.subnet, taken)
+    else:
+        # `0.0.0.0/24` requests any subnet of that size.
+        subnet = choose_subnet((*taken, *space.host_routes), space.of(six=six), size=int(size or 0))
+    return make_pool(
+        subnet,
+        gateway=config.gateway,
+        ip_range=config.ip_range,
+        auxiliary=config.auxiliary,
+    )
+
+
+def check_connect(network: NetworkState, wanted: EndpointConfig) -> None:
+    """Check the settings for a container's connection to a network (NET-05). Raises Rejected(INVALID)."""
+    check_endpoint(network, wanted)
+    if network.settings.driver == HOST.name:
+        words = "cannot connect container to host network - container must be created in host network mode"
+        raise Rejected(Reason.INVALID, words)
+
+
+def check_endpoint(network: NetworkState | None, wanted: EndpointConfig) -> None:
+    """Check the settings of an endpoint, for create and connect. Go clients parse them in every list of containers, so
+    one malformed address would break `docker ps`. network: None if it does not exist yet. Raises Rejected(INVALID)."""
+    for link in wanted.links or ():
+        parse_link(link)
+    endpoint_options.check(wanted.driver_opts)
+    if wanted.mac_address:
+        parse_mac_address(wanted.mac_address)
+    errors = list(_address_errors(network, wanted.ipam_config or EndpointIPAMConfig()))
+    if network is not None and network.predefined and wanted.aliases:
+        errors.append("network-scoped aliases are only supported for user-defined networks")
+    if errors:
+        raise Rejected(Reason.INVALID, "invalid endpoint settings:\n" + "\n".join(errors))
+
+
+def _address_errors(network: NetworkState | None, wanted: EndpointIPAMConfig) -> Iterator[str]:
+    """Static addresses are allowed only on a user's network with a subnet that contains them (NET-11)."""
+    for text in wanted.link_local_ips or ():
+        if not parse_address(text).is_link_local or "%" in text:
+            yield f"invalid link local IP address: {text}"
+    for text, version in ((wanted.ipv4_address, 4), (wanted.ipv6_address, 6)):
+        if not text:
+            continue
+        address = parse_address(text)
+        if address.version != version or address.is_unspecified or "%" in text or address in _IPV4_MAPPED:
+            yield f"invalid IPv{version} address: {text}"
+        elif network is None:
+            continue
+        elif network.predefined:
+            yield "user-specified IP address is supported on user-defined networks only"
+        elif network.settings.ipam_driver == NULL_IPAM:
+            yield "null ipam driver does not handle specific address requests"
+        elif not any(address in ip_network(pool.subnet, strict=False) for pool in network.settings.pools):
+            yield f"no configured subnet contains IP address {text}"

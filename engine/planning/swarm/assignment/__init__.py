@@ -1,0 +1,1 @@
+"""What a manager assigns to a node, and the containers and network state that follow from it."""

@@ -1,0 +1,175 @@
+"""A node's part of the cluster's networks, from its assignments: names, virtual addresses, tunnels and the mesh."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from engine.aggregates.swarm.network import Guest, SwarmNetworkState
+from engine.aggregates.swarm.task import TaskState, container_of
+from engine.aggregates.values.ids import short
+from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK, is_encrypted, overlay_mtu
+from engine.aggregates.values.network.endpoints import Endpoint
+from engine.aggregates.values.network.subnet import mac_address
+from engine.aggregates.values.swarm.cluster import NodeID
+from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
+from engine.aggregates.values.swarm.service import PortConfig
+from engine.planning.swarm.assignment.items import (
+    Assigned,
+    Backend,
+    BackendsItem,
+    NetworkItem,
+    PeersItem,
+    PortsItem,
+    TaskItem,
+)
+from engine.projections.networks import Networks
+
+
+class NamePriority(enum.IntEnum):
+    """Which owner of a name gets a client's connections, whichever of the client's networks it is on.
+
+    Managers name services and tasks. Any node can name its guests, and a task's hostname may contain its node's.
+    """
+
+    GUEST = 0
+    TASK = 1
+    SERVICE = 2
+
+
+class OverlayName(NamedTuple):
+    """A name on an overlay network. Without addresses it is only reserved."""
+
+    name: str
+    addresses: tuple[str, ...]
+    priority: NamePriority
+
+
+class OverlayPlan:
+    """One overlay network on a node. The first of `names` with an address answers reverse lookups for it."""
+
+    def __init__(self, network: SwarmNetworkState, services: Iterable[BackendsItem]) -> None:
+        self.network = network
+        self.vips: dict[str, tuple[str, ...]] = {}
+        self._members: list[Backend | Guest] = [guest for guest in network.guests.values() if guest.addresses]
+        service_names: list[OverlayName] = []
+        for service in services:
+            self._members += service.backends
+            serving = [backend.addresses for backend in service.backends if backend.serves]
+            for family, vip in enumerate(service.vips):
+                self.vips[vip] = tuple(addresses[family] for addresses in serving)
+            for name in service.names:
+                service_names += _service_names(name, [service.vips] if service.vips else serving)
+                service_names += _service_names(f"tasks.{name}", serving)
+        reserved = {entry.name.lower() for entry in service_names}
+        member_names = [
+            OverlayName(name, member.addresses, NamePriority.GUEST if isinstance(member, Guest) else NamePriority.TASK)
+            for member in self._members
+            for name in member.names
+            if name.lower() not in reserved
+        ]
+        self.names = [*member_names, *service_names]
+
+    def tunnel(self, others: Mapping[NodeID, DataPeer]) -> Tunnel:
+        remotes = {
+            address: (_mac_of(member), others[member.node_id])
+            for member in self._members
+            if member.node_id in others
+            for address in member.addresses
+        }
+        network = self.network
+        return Tunnel(
+            network_id=network.id,
+            vni=network.vni,
+            mtu=overlay_mtu(network.settings.options),
+            is_encrypted=is_encrypted(network.settings.options),
+            remotes=remotes,
+        )
+
+
+def _service_names(name: str, targets: Sequence[tuple[str, ...]]) -> list[OverlayName]:
+    return [OverlayName(name, addresses, NamePriority.SERVICE) for addresses in targets or [()]]
+
+
+def _mac_of(member: Backend | Guest) -> str:
+    return (member.mac_address if isinstance(member, Guest) else "") or mac_address(member.addresses[0], b"")
+
+
+def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:
+    """Return the assigned overlay networks of which the node has its copy."""
+    services: dict[str, list[BackendsItem]] = {}
+    for item in assigned.all(BackendsItem).values():
+        services.setdefault(item.network_id, []).append(item)
+    networks = (item.network for item in assigned.all(NetworkItem).values())
+    return [OverlayPlan(each, services.get(each.id, ())) for each in networks if each.vni and local.get(each.id)]
+
+
+def plan_data_path(assigned: Assigned, node_id: NodeID, overlays: Sequence[OverlayPlan], local: Networks) -> DataPath:
+    cluster = assigned.cluster
+    own = cluster.peers.get(node_id)
+    others = {
+        key: peer
+        for key, peer in cluster.peers.items()
+        if own is not None and peer.address != own.address and not peer.address.startswith("127.")
+    }
+    mesh = _mesh(assigned, cluster, others, local)
+    overlays = [each for each in overlays if not each.network.settings.has_plugins]
+    if not overlays and mesh is None:
+        return DataPath()
+    tunnels = tuple(overlay.tunnel(others) for overlay in overlays)
+    return DataPath(
+        own=own or DataPath().own, peers=tuple(others.values()), port=cluster.port, tunnels=tunnels, mesh=mesh
+    )
+
+
+def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPeer], local: Networks) -> Mesh | None:
+    published, gateway = assigned.all(PortsItem), local.named(GATEWAY_NETWORK)
+    if not published or gateway is None or not gateway.settings.pools:
+        return None
+    here: dict[str, list[tuple[TaskState, Endpoint]]] = {}
+    for item in assigned.all(TaskItem).values():
+        task = item.task
+        if task.serves and (endpoint := gateway.endpoints.get(container_of(task.id))):
+            here.setdefault(task.service_id, []).append((task, endpoint))
+    ports, ipv6_ports = {}, {}
+    for service_id, service in published.items():
+        for port in service.ports:
+            ports[port.place] = _mesh_port(service, port, here.get(service_id, ()), others, ipv6=False)
+            if port.place in service.serving_ipv6:
+                ipv6_ports[port.place] = _mesh_port(service, port, here.get(service_id, ()), others, ipv6=True)
+    hidden = {subnet for service in published.values() for subnet in service.subnets}
+    hidden |= {
+        pool.subnet for network in local if network.settings.driver == "bridge" for pool in network.settings.pools
+    }
+    return Mesh(
+        vni=cluster.mesh_vni,
+        mtu=cluster.mesh_mtu,
+        bridge=gateway.settings.options.get(BRIDGE_NAME) or f"br-{short(gateway.network_id)}",
+        subnet=gateway.settings.pools[0].subnet,
+        ports=tuple(ports.values()),
+        hidden=(*sorted(hidden), *cluster.other_addresses),
+        is_encrypted=cluster.mesh_is_encrypted,
+        ipv6_ports=tuple(ipv6_ports.values()) if cluster.has_ipv6 else None,
+        bridge_has_ipv6=gateway.settings.enable_ipv6,
+    )
+
+
+def _mesh_port(
+    service: PortsItem,
+    port: PortConfig,
+    here: Iterable[tuple[TaskState, Endpoint]],
+    others: Mapping[NodeID, DataPeer],
+    *,
+    ipv6: bool,
+) -> MeshPort:
+    serving = service.serving_ipv6[port.place] if ipv6 else service.serving_at.get(port.place, service.serving)
+    return MeshPort(
+        protocol=port.protocol,
+        port=port.published_port,
+        local=tuple(
+            (endpoint, target) for task, endpoint in here if (target := service.target_of(task, port, ipv6=ipv6))
+        ),
+        remote={others[key].number: count for key, count in serving.items() if key in others},
+    )

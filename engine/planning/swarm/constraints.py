@@ -1,0 +1,91 @@
+"""Which nodes a placement allows: constraints such as `node.labels.zone == a`, and platforms.
+
+Source: swarmkit manager/constraint/constraint.go, manager/scheduler/filter.go.
+"""
+
+from __future__ import annotations
+
+import functools
+
+from engine.aggregates.swarm.node import NodeState, NodeStatus
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.network.subnet import overlap
+from engine.aggregates.values.swarm.cluster import Availability, refused
+from engine.aggregates.values.swarm.service import Placement
+from engine.gocompat import regexp
+
+_KEY = regexp.compile(r"(?i)[a-z_][a-z0-9\-_.]+")
+_VALUE = regexp.compile(r"(?i)[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+")
+
+
+@functools.lru_cache(maxsize=256)
+def parse_constraint(text: str) -> tuple[str, bool, str]:
+    """Return (key, whether it must be equal, value). Raises Rejected."""
+    for operator in ("==", "!="):
+        key, found, value = (part.strip() for part in text.partition(operator))
+        if not found:
+            continue
+        if not _KEY.fullmatch(key):
+            raise refused("Unknown", f"key '{key}' is invalid")
+        if not _VALUE.fullmatch(value):
+            raise refused("Unknown", f"value '{value}' is invalid")
+        return key, operator == "==", value
+    raise refused("Unknown", "constraint expected one operator from ==, !=")
+
+
+def node_property(node: NodeState, key: str) -> str | None:
+    """Return "" for a label that the node lacks, None for an unknown key. Only the name of a label keeps its case."""
+    said = node.description
+    for prefix, labels in (("node.labels.", node.spec.labels), ("engine.labels.", said.engine_labels)):
+        if key.lower().startswith(prefix):
+            return labels.get(key[len(prefix) :], "")
+    return {
+        "node.id": node.id,
+        "node.hostname": said.hostname,
+        "node.role": node.spec.role.value,
+        "node.platform.os": said.os,
+        "node.platform.arch": said.architecture,
+    }.get(key.lower())
+
+
+def broken_constraint(node: NodeState, placement: Placement) -> str:
+    """Return the first constraint that the node does not satisfy; "" if there is none."""
+    return next((text for text in placement.constraints if not _holds(node, *parse_constraint(text))), "")
+
+
+def _holds(node: NodeState, key: str, equal: bool, value: str) -> bool:
+    if key.lower() == "node.ip":
+        try:
+            return overlap(node.address, value) == equal
+        except ValueError:
+            return False
+    found = node_property(node, key)
+    return found is not None and (found.lower() == value.lower()) == equal
+
+
+def has_platform(node: NodeState, placement: Placement) -> bool:
+    said = node.description
+    return not placement.platforms or any(
+        each.os in ("", said.os) and (not each.architecture or _family(each.architecture) == _family(said.architecture))
+        for each in placement.platforms
+    )
+
+
+@functools.lru_cache(maxsize=64)
+def _family(architecture: str) -> str:
+    name = "arm" if architecture.startswith("armv") else architecture
+    return Platform(os="linux", architecture=name).normalized.architecture
+
+
+def takes_tasks(node: NodeState) -> bool:
+    return node.status is NodeStatus.READY and node.spec.availability is Availability.ACTIVE
+
+
+def is_eligible(node: NodeState | None, placement: Placement) -> bool:
+    """Whether a global service gets a new task on the node."""
+    return (
+        node is not None
+        and takes_tasks(node)
+        and not broken_constraint(node, placement)
+        and has_platform(node, placement)
+    )

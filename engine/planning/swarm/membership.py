@@ -1,0 +1,297 @@
+"""Requests of `swarm init` and `swarm join`, and the choice of a node's addresses. Pure.
+
+Source, also of the messages: moby daemon/cluster/listen_addr.go, listen_addr_linux.go.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import ipaddress
+from collections.abc import Iterable, Sequence
+from urllib.parse import urlsplit
+
+import msgspec
+
+from engine.aggregates.swarm.membership import AddressWishes as AddressWishes
+from engine.aggregates.swarm.membership import NodeAddresses
+from engine.aggregates.values.network.interfaces import HostInterface
+from engine.aggregates.values.network.subnet import parse_prefix
+from engine.aggregates.values.swarm.cluster import (
+    DEFAULT_DATA_PATH_PORT,
+    DEFAULT_POOLS,
+    DEFAULT_SUBNET_SIZE,
+    Availability,
+    ClusterSpec,
+)
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+JOIN_S = 20.0
+PORT = 2377
+ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - Docker's default, and what users mean by it
+SUBNET_SIZE_MAX = 29
+DATA_PATH_PORTS = range(1024, 49152)
+
+PREPARING = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster."
+_MUST_LISTEN = (
+    "must specify a listening address because the address to advertise is not recognized as a system address, and a"
+    " system's IP address to use could not be uniquely identified"
+)
+_BAD_LISTEN = "listen address must be an IP address or network interface (with optional port number)"
+_BAD_ADVERTISE = "advertise address must be a non-zero IP address or network interface (with optional port number)"
+_BAD_DATA_PATH = "data path address must be a non-zero IP address or network interface (without a port number)"
+_ADDRESS = regexp.compile(r"(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?")
+_NO_ADDRESS = "could not find the system's IP address"
+_CHOOSE = "could not choose an IP address to advertise since this system has multiple addresses on"
+
+
+class SigningRoot(msgspec.Struct, frozen=True, kw_only=True):
+    """A root certificate and its key from the user, PEM."""
+
+    certificate: str = ""
+    key: str = ""
+
+    def __repr__(self) -> str:
+        return "SigningRoot(***)"
+
+
+class Rotations(msgspec.Struct, frozen=True, kw_only=True):
+    """What to replace by new values."""
+
+    worker_token: bool = False
+    manager_token: bool = False
+    unlock_key: bool = False
+
+
+class LocalState(enum.Enum):
+    """Docker's words for the state of a node's membership."""
+
+    INACTIVE = "inactive"
+    PENDING = "pending"
+    ACTIVE = "active"
+    ERROR = "error"
+    LOCKED = "locked"
+
+
+class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """This node's membership in a cluster. manages: whether it can answer requests about the cluster. managers: the
+    addresses of the managers that it knows. manager_ids: by address, once a leader has told them."""
+
+    state: LocalState = LocalState.INACTIVE
+    node_id: str = ""
+    address: str = ""
+    is_manager: bool = False
+    manages: bool = False
+    error: str = ""
+    managers: tuple[str, ...] = ()
+    manager_ids: dict[str, str] = {}
+
+
+class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
+    """data_path_port, subnet_size: 0 for the default; pools: none for the default."""
+
+    addresses: AddressWishes = AddressWishes()
+    spec: ClusterSpec = ClusterSpec()
+    signing_root: SigningRoot = SigningRoot()
+    availability: Availability = Availability.ACTIVE
+    pools: tuple[str, ...] = ()
+    subnet_size: int = 0
+    data_path_port: int = 0
+    force_new_cluster: bool = False
+
+
+class JoinSwarm(msgspec.Struct, frozen=True, kw_only=True):
+    """managers: one or more `host:port`."""
+
+    addresses: AddressWishes = AddressWishes()
+    managers: tuple[str, ...]
+    token: str
+    availability: Availability = Availability.ACTIVE
+
+    def __repr__(self) -> str:
+        return f"JoinSwarm({self.managers})"
+
+
+def leaving_manager(reachable: int, unreachable: int) -> str:
+    """The warning for a manager that is about to leave. reachable: the number of reachable managers, including this
+    one; 0 if unknown."""
+    words = "You are attempting to leave the swarm on a node that is participating as a manager. "
+    if (reachable, unreachable) == (1, 0):
+        return words + (
+            "Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. "
+        )
+    if not reachable:
+        words += "Doing so may lose the consensus of your cluster. "
+    elif reachable - 2 <= unreachable:
+        words += (
+            f"Removing this node leaves {reachable - 1} managers out of {reachable + unreachable}."
+            " Without a Raft quorum your swarm will be inaccessible. "
+        )
+    return words + (
+        "The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`."
+        " Use `--force` to suppress this message."
+    )
+
+
+def address_pools(request: InitSwarm) -> tuple[tuple[str, ...], int]:
+    """Return (pools, subnet size) for the cluster's networks. Raises Rejected."""
+    size = request.subnet_size or DEFAULT_SUBNET_SIZE
+    if not 0 < size <= (SUBNET_SIZE_MAX if request.pools else ipaddress.IPV4LENGTH):
+        raise Rejected(Reason.SYSTEM, f"subnet size is out of range: {size}")
+    for pool in request.pools:
+        try:
+            length = parse_prefix(pool).network.prefixlen
+        except ValueError as error:
+            raise Rejected(Reason.INVALID, f'invalid JSON: netip.ParsePrefix("{pool}"): {error}') from error
+        if size < length:
+            words = f'invalid CIDR: "{pool}". Subnet size is too small for pool: {size}'
+            raise Rejected(Reason.SYSTEM, words)
+    return request.pools or DEFAULT_POOLS, size
+
+
+def data_path_port(port: int) -> int:
+    """Return the port, or the default for 0. Raises Rejected."""
+    if port and port not in DATA_PATH_PORTS:
+        raise Rejected(Reason.SYSTEM, f"Datapath port number is not in valid range (1024-49151) : {port}")
+    return port or DEFAULT_DATA_PATH_PORT
+
+
+def node_addresses(
+    wishes: AddressWishes, interfaces: Sequence[HostInterface], *, reached_by: str = ""
+) -> NodeAddresses:
+    """The addresses on which a node listens and which other nodes use. reached_by: for a node that joins, its own
+    address on the connection to the manager; used if the user gave none. Raises Rejected INVALID."""
+    listen_host, listen_port = split_address(wishes.listen or ANY_ADDRESS, PORT)
+    listen_ip = _resolve(listen_host, interfaces, _BAD_LISTEN, any_address=True)
+    advertise_ip, advertise_port = _advertised(wishes.advertise, listen_port, interfaces, reached_by)
+    data_path = _resolve(wishes.data_path, interfaces, _BAD_DATA_PATH) if wishes.data_path else ""
+    if listen_ip == ANY_ADDRESS and ":" in advertise_ip:
+        listen_ip = "::"  # To Go, and so to Docker's users, 0.0.0.0 means both families.
+    local = listen_ip
+    if ipaddress.ip_address(listen_ip).is_unspecified:
+        local = advertise_ip if advertise_ip in _all(interfaces) else reached_by or _local(interfaces)
+    return NodeAddresses(
+        listen=join_address(listen_ip, listen_port),
+        advertise=join_address(advertise_ip, advertise_port),
+        local=local,
+        data_path=data_path,
+        requested=wishes,
+        has_data_path=data_path in _all(interfaces),
+    )
+
+
+def has_address(interfaces: Sequence[HostInterface], address: str) -> bool:
+    """Return whether a host has an IP address."""
+    return address in _all(interfaces) or ipaddress.ip_address(address).is_loopback
+
+
+def own_data_address(addresses: NodeAddresses) -> str:
+    return addresses.data_path or split_address(addresses.advertise, PORT)[0]
+
+
+def split_address(text: str, port: int) -> tuple[str, int]:
+    """Parse `host`, `host:port`, `tcp://host:port` or `[::1]:port`. port: the default. Raises Rejected INVALID."""
+    text = text.removeprefix("tcp://")
+    match = _ADDRESS.fullmatch(text)
+    if match is None:
+        try:
+            return str(ipaddress.IPv6Address(text)), port
+        except ValueError as error:
+            raise Rejected(Reason.INVALID, f"could not parse listen address {text}") from error
+    given = int(match["port"]) if match["port"] else port
+    if given > 65535:
+        raise Rejected(Reason.INVALID, f"invalid port in address {text}")
+    return match["six"] or match["host"] or ANY_ADDRESS, given
+
+
+def ca_address(url: str) -> tuple[str, int, str]:
+    """Return the host, the port and the request target of an external CA. Raises Rejected INVALID."""
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme == "https" and parts.hostname and regexp.fullmatch(r"[!-~]+", url):
+            return parts.hostname, parts.port or 443, (parts.path or "/") + (parts.query and f"?{parts.query}")
+    raise Rejected(Reason.INVALID, f"the URL of an external CA must be https://host[:port]/path, and not {url!r}")
+
+
+def is_address(text: str) -> bool:
+    """Whether a text that another node has sent is `address:port`."""
+    try:
+        host, _ = split_address(text, PORT)
+        ipaddress.ip_address(host)
+    except (Rejected, ValueError):
+        return False
+    return regexp.fullmatch(r"[!-~]{1,80}", text) is not None  # the zone of an IPv6 address may be any text
+
+
+def join_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _advertised(wanted: str, listen_port: int, interfaces: Sequence[HostInterface], reached_by: str) -> tuple[str, int]:
+    if wanted:
+        host, port = split_address(wanted, listen_port)
+        return _resolve(host, interfaces, _BAD_ADVERTISE), port
+    return reached_by or _system_address(interfaces), listen_port
+
+
+def _resolve(text: str, interfaces: Sequence[HostInterface], words: str, *, any_address: bool = False) -> str:
+    """The only address of an interface (IPv4 before IPv6), or the given address. Raises Rejected."""
+    found = next((each for each in interfaces if each.name == text), None)
+    if found is not None:
+        return _one_of(found, f"interface {text} has")
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        address = None
+    if address is None or (address.is_unspecified and not any_address):
+        raise Rejected(Reason.INVALID, words)
+    return str(address)
+
+
+def _one_of(interface: HostInterface, words: str) -> str:
+    for version in (4, 6):
+        found = [each for each in interface.addresses if ipaddress.ip_address(each).version == version]
+        if len(found) > 1:
+            raise Rejected(Reason.INVALID, f"{words} more than one IPv{version} address ({found[0]} and {found[1]})")
+        if found:
+            return found[0]
+    raise Rejected(Reason.INVALID, f"{words} no usable IPv4 or IPv6 address")
+
+
+def _system_address(interfaces: Sequence[HostInterface]) -> str:
+    """The host's only address. Hardware interfaces are preferred; if there are none, as in a container, all interfaces
+    except those of container networks count. Raises Rejected."""
+    hardware = [each for each in interfaces if not each.kind and _usable(each)]
+    chosen: list[tuple[str, str]] = []
+    for interface in hardware or [each for each in interfaces if not each.engine_made and _usable(each)]:
+        usable = _usable(interface)
+        for version in (4, 6):
+            found = [each for each in usable if ipaddress.ip_address(each).version == version]
+            if len(found) > 1:
+                raise Rejected(Reason.INVALID, f"{_CHOOSE} interface {interface.name} ({found[0]} and {found[1]})")
+            if found:
+                chosen.append((found[0], interface.name))
+                break
+    if not chosen:
+        raise Rejected(Reason.INVALID, _NO_ADDRESS)
+    if len(chosen) > 1:
+        (one, here), (other, there) = chosen[:2]
+        raise Rejected(Reason.INVALID, f"{_CHOOSE} different interfaces ({one} on {here} and {other} on {there})")
+    return chosen[0][0]
+
+
+def _usable(interface: HostInterface) -> list[str]:
+    addresses = [(each, ipaddress.ip_address(each)) for each in interface.addresses]
+    return [text for text, address in addresses if not (address.is_loopback or address.is_link_local)]
+
+
+def _local(interfaces: Sequence[HostInterface]) -> str:
+    try:
+        return _system_address(interfaces)
+    except Rejected as error:
+        raise Rejected(Reason.INVALID, _MUST_LISTEN) from error
+
+
+def _all(interfaces: Iterable[HostInterface]) -> set[str]:
+    return {address for interface in interfaces for address in interface.addresses}

@@ -1,0 +1,136 @@
+"""A cluster in memory: the real deciders, views and planners, with nodes that do at once what they are told.
+
+`replay fork` looks at a change with it before the change is made, and tests and benchmarks run the planners on it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from engine.aggregates.decider import Cause, Command, Recorded
+from engine.aggregates.network.grants import RecordGrant, ReportGrantReleased
+from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.network import SwarmNetworkState
+from engine.aggregates.swarm.node import NodeStatus
+from engine.aggregates.swarm.task import Observation, Phase, ReportTask, TaskState
+from engine.aggregates.swarm.volume import PublishState, call_outcome
+from engine.aggregates.values.network.grants import Grant, GrantKind
+from engine.aggregates.values.swarm.service import ServiceSpec
+from engine.errors import Rejected
+from engine.planning.swarm.orchestration.allocator import free_address
+from engine.planning.swarm.orchestration.orchestrator import Orchestrator
+from engine.planning.swarm.plugin_addresses import PluginAddresses
+from engine.projections.states import States
+from engine.projections.swarm.views import ClusterViews
+
+Behaviour = Callable[[TaskState, ServiceSpec], Phase]
+"""Returns the phase that a task reaches once it may run."""
+_CAUSE = Cause(actor="model", correlation="model")
+
+
+def succeeds(_task: TaskState, spec: ServiceSpec) -> Phase:
+    return Phase.COMPLETE if spec.mode.is_job else Phase.RUNNING
+
+
+class ClusterModel:
+    """now: UTC ns. log: the events of each transaction since the model was made. Names are not reserved."""
+
+    def __init__(self, now: int, behaviour: Behaviour = succeeds) -> None:
+        self.now = now
+        self.behaviour = behaviour
+        self.views = ClusterViews.empty()
+        self.log: list[list[Recorded]] = []
+        self._orchestrator = Orchestrator(self.views)
+        self._by_kind = {kind: view for view in self.views.all() if isinstance(view, States) for kind in view.kinds}
+        self._deciders = {
+            command: each for each in CLUSTER_DECIDERS if each.name in self._by_kind for command in each.commands
+        }
+
+    def put(self, stream: str, state: object) -> None:
+        """Set the state of a stream."""
+        if (view := self._by_kind.get(stream.partition(":")[0])) is not None:
+            view.settle(stream, state)
+
+    def follow(self, transaction: list[Recorded]) -> None:
+        for recorded in transaction:
+            self._by_kind[recorded.kind].apply(recorded)
+            self.now = recorded.time_ns
+        self.log.append(transaction)
+
+    def execute(self, *commands: Command) -> None:
+        """Raises Rejected; then nothing has changed."""
+        states: dict[str, object] = {}
+        transaction = []
+        for command in commands:
+            if (decider := self._deciders.get(type(command))) is None:
+                continue
+            stream = decider.stream(command.key)
+            state = states.get(stream) or self._by_kind[decider.name].before(stream, 0)
+            for event in decider.decide(state, command):
+                state = states[stream] = decider.evolve(state, event)
+                transaction.append(
+                    Recorded(position=0, stream=stream, version=0, time_ns=self.now, cause=_CAUSE, event=event)
+                )
+        if transaction:
+            self.follow(transaction)
+
+    def plan(self) -> bool:
+        """Execute the leader's next transaction. Return whether there was one."""
+        commands = next(filter(None, (planner(self.now) for _, planner in self._orchestrator.round())), ())
+        self.execute(*commands)
+        return bool(commands)
+
+    def obey(self) -> bool:
+        """Let the nodes that are up report their tasks, and plugins their calls. Return whether any had news."""
+        before, reports = len(self.log), []
+        for task in self.views.tasks:
+            if task.occupies and self._is_up(task.node_id):
+                phase = Phase.READY if task.is_wanted else Phase.SHUTDOWN
+                if task.desired is Phase.RUNNING:
+                    phase = self.behaviour(
+                        task, self.views.services.find(task.service_id).revisions[task.revision].spec
+                    )
+                if phase is not task.seen.phase:
+                    reports.append(
+                        ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=Observation(phase=phase))
+                    )
+        calls = [call_outcome(each, node_id, self.now) for each in self.views.volumes for node_id in each.publications]
+        self.execute(
+            *reports,
+            *(each for each in calls if each.state is not PublishState.UNMOUNTING or self._is_up(each.node_id)),
+        )
+        for network in self.views.networks:
+            self._grant_addresses(network)
+        return len(self.log) > before
+
+    def _grant_addresses(self, network: SwarmNetworkState) -> None:
+        """An IPAM plugin is assumed to give any free address."""
+        if not network.ipam_plugin or (ledger := self.views.grants.get(network.id)) is None:
+            return
+        self.execute(*(ReportGrantReleased(network_id=network.id, grant=each) for each in ledger.withdrawn))
+        held = {each.address for each in ledger.held}
+        for demand in PluginAddresses(self.views, network).unmet():
+            with contextlib.suppress(Rejected):
+                pool, address = free_address(demand.pools, held, demand.wanted, {})
+                held.add(address)
+                grant = Grant(
+                    plugin=network.ipam_plugin,
+                    kind=GrantKind.ADDRESS,
+                    owner=demand.owner,
+                    subnet=pool.subnet,
+                    address=address,
+                )
+                self.execute(RecordGrant(network_id=network.id, grant=grant))
+
+    def _is_up(self, node_id: str) -> bool:
+        node = self.views.nodes.get(node_id)
+        return node is not None and node.status is NodeStatus.READY
+
+    def settle(self, until: int) -> None:
+        """Go from deadline to deadline, until nothing more happens before a time."""
+        while True:
+            if not (self.plan() or self.obey()):
+                if not 0 < self._orchestrator.due_at <= until:
+                    return
+                self.now = self._orchestrator.due_at

@@ -1,0 +1,190 @@
+"""Plans the creation and removal of a cluster's networks (SWM-24, NET-31, NET-40).
+
+Messages are those of swarmkit manager/controlapi/network.go.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+import itertools
+
+from engine.aggregates.decider import Command
+from engine.aggregates.network.network import NetworkSettings
+from engine.aggregates.swarm.network import CreateSwarmNetwork, RemoveSwarmNetwork, SwarmNetworkState, unique_names
+from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.drivers import DEFAULT_IPAM, MTU_OPTION, OVERLAY, NetworkDriver
+from engine.aggregates.values.network.subnet import AddressPool
+from engine.aggregates.values.swarm.cluster import refused
+from engine.aggregates.values.swarm.data_path import ADDRESSES_MAX
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.planning.network import config_networks, ipam
+from engine.planning.network.requests import CreateNetworkBody, IPAMBody
+from engine.planning.swarm.specs import check_dns_name, require
+from engine.projections.swarm.views import ClusterViews
+
+NODE_NETWORKS = frozenset({"host", "bridge"})
+"""Every node has these. In a spec, their names stand for their ids."""
+_ADDRESS_LENGTH_MAX = 46
+_NEEDS_IPV4 = "IPv4 cannot be disabled in a Swarm scoped network"
+FIRST_VNI = 4096
+SUBNETS_MAX = 64
+"""Each container has a route to each."""
+VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
+
+
+def create_swarm_network(
+    views: ClusterViews, body: CreateNetworkBody, network_id: NetworkID, at: int, plugin: NetworkDriver | None = None
+) -> tuple[Command, ...]:
+    """plugin: the driver, if it is a plugin that spans nodes. The last command is the CreateSwarmNetwork. Raises
+    Rejected."""
+    _check(views, body)
+    options, asked = dict(body.options or {}), body.ipam or IPAMBody()
+    if body.enable_ipv4 is False:
+        raise Rejected(Reason.INVALID, _NEEDS_IPV4)
+    enable_ipv4, enable_ipv6 = ipam.families(body, options)
+    vni, pools = 0, ipam.asked_pools(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    if body.driver == OVERLAY.name or plugin is not None:
+        require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
+        if not enable_ipv4:
+            raise Rejected(Reason.INVALID, _NEEDS_IPV4)
+        require(len(pools) <= SUBNETS_MAX, f"a network can have at most {SUBNETS_MAX} subnets")
+        if body.ipam_driver == DEFAULT_IPAM:  # The leader asks a plugin later.
+            pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=address_space(views))
+        vni = _vni(views, options.get(VNI_OPTION, "").partition(",")[0])  # All subnets share one.
+        if plugin is None:
+            options[VNI_OPTION] = str(vni)
+    settings = NetworkSettings(
+        name=body.name,
+        driver=body.driver or "bridge",
+        pools=pools,
+        internal=body.internal,
+        attachable=body.attachable,
+        enable_ipv4=enable_ipv4,
+        enable_ipv6=enable_ipv6,
+        ipam_driver=body.ipam_driver,
+        ipam_options=asked.options or None,
+        options=options,
+        labels=dict(body.labels or {}),
+        config_from=config_networks.source_of(body),
+        driver_facts=plugin,
+        of_swarm=True,
+        ingress=body.ingress,
+    )
+    create = CreateSwarmNetwork(network_id=network_id, at=at, settings=settings, vni=vni)
+    return (*(ReserveName(kind=NameKind.NETWORK, name=name, owner=network_id) for name in unique_names(create)), create)
+
+
+def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
+    check_dns_name(body.name)
+    for other in views.networks:
+        if other.name == body.name:
+            raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
+    if body.ingress:
+        check_one_ingress(views)
+    if body.ingress and body.driver != OVERLAY.name:
+        raise refused("Unimplemented", "only overlay driver is currently supported for ingress network")
+    require(not (body.ingress and body.attachable), "ingress network cannot be attachable")
+    if body.driver != OVERLAY.name:
+        return
+    mtu = (body.options or {}).get(MTU_OPTION, "1500")
+    require(regexp.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
+
+
+def check_one_ingress(views: ClusterViews) -> None:
+    """Raises Rejected if the cluster has an ingress network already."""
+    for network in views.networks:
+        if network.ingress:
+            raise refused("AlreadyExists", f"ingress network ({network.id}) is already present")
+
+
+def address_space(views: ClusterViews) -> ipam.AddressSpace:
+    """A subnet that the cluster chooses never contains the address of a node."""
+    cluster = views.cluster
+    assert cluster is not None, "networks belong to a cluster"
+    return ipam.AddressSpace(
+        networks=tuple(pool.subnet for network in views.networks for pool in network.pools),
+        host_routes=tuple(filter(None, map(data_address, views.nodes))),
+        pools=tuple(
+            AddressPool(base=str(ipaddress.ip_network(base, strict=False)), size=cluster.subnet_size)
+            for base in cluster.pools
+        ),
+        host_id=cluster.id,
+    )
+
+
+def data_address(node: NodeState) -> str:
+    """Return the address at which a node receives the traffic of containers; "" if it has reported none."""
+    return _unicast((node.description.data_address or node.address)[:_ADDRESS_LENGTH_MAX])
+
+
+def other_addresses(node: NodeState) -> set[str]:
+    """Return the valid ones among those that a node has reported."""
+    reported = node.description.other_addresses[: 2 * ADDRESSES_MAX]
+    return {_unicast(text[:_ADDRESS_LENGTH_MAX]) for text in reported} - {""}
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _unicast(text: str) -> str:
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        return ""
+    has_zone = address.version == 6 and ("%" in text or address.is_link_local)
+    return "" if has_zone or address.is_unspecified or address.is_multicast or address.is_reserved else str(address)
+
+
+def data_version(node: NodeState) -> int:
+    """Return the version of IP of a node's `data_address`; 0 if it has none."""
+    address = data_address(node)
+    return 6 if ":" in address else 4 if address else 0
+
+
+def tunnel_version(views: ClusterViews) -> int:
+    return views.cluster.tunnel_version if views.cluster else 4
+
+
+def tunnel_key(node: NodeState) -> bytes:
+    """Return b"" if the node has reported no valid key."""
+    return node.description.tunnel_key if len(node.description.tunnel_key) == 32 else b""
+
+
+def _vni(views: ClusterViews, wanted: str) -> int:
+    taken = {network.vni for network in views.networks}
+    if not wanted:
+        return next(vni for vni in itertools.count(FIRST_VNI) if vni not in taken)
+    require(
+        regexp.fullmatch(r"[0-9]{1,8}", wanted) and 0 < int(wanted) < 1 << 24,
+        f'invalid vxlan id value "{wanted}" passed',
+    )
+    require(int(wanted) not in taken, f"vxlan id {wanted} is already in use")
+    return int(wanted)
+
+
+def remove_swarm_network(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
+    """Tasks that are being stopped do not keep a network: their nodes remove it after them. Raises Rejected."""
+    for service in (each for each in views.services if each.is_present):
+        if network.id in service.spec.network_ids:
+            raise refused("FailedPrecondition", f"network {network.id} is in use by service {service.id}")
+        if network.ingress and service.spec.needs_ingress:
+            raise refused(
+                "FailedPrecondition", f"ingress network cannot be removed because service {service.id} depends on it"
+            )
+        for task in views.tasks.of(service.id):
+            if (
+                task.is_wanted
+                and not task.has_ended
+                and network.id in service.revisions[task.revision].spec.network_ids
+            ):
+                raise refused("FailedPrecondition", f"network {network.id} is in use by task {task.id}")
+    return end_swarm_network(network)
+
+
+def end_swarm_network(network: SwarmNetworkState, error: str = "") -> tuple[Command, ...]:
+    """Return the transaction of a removal, without its checks."""
+    names = (ReleaseName(kind=NameKind.NETWORK, name=name, owner=network.id) for name in unique_names(network))
+    return (RemoveSwarmNetwork(network_id=network.id, error=error), *names)

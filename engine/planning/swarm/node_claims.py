@@ -1,0 +1,46 @@
+"""Checks what a node says about itself before it enters the swarm's log. Pure.
+
+A worker is not trusted. It must neither break `docker node ls` nor take an identity that belongs to another node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from engine.aggregates.swarm.node import LEFT, NodeState
+from engine.aggregates.values.swarm.cluster import INT64_MAX, NodeDescription
+from engine.printable import printable
+
+NAME_LENGTH_MAX = 255
+
+
+def presentable(description: NodeDescription) -> NodeDescription:
+    """Return a description that clients can parse, and that cannot write rows of its own into `docker node ls`."""
+    return replace(
+        description,
+        hostname=printable(description.hostname[:NAME_LENGTH_MAX]),
+        engine_version=printable(description.engine_version[:NAME_LENGTH_MAX]),
+        nano_cpus=min(description.nano_cpus, INT64_MAX),
+        memory_bytes=min(description.memory_bytes, INT64_MAX),
+        generic_resources={kind: min(amount, INT64_MAX) for kind, amount in description.generic_resources.items()},
+        csi=tuple(replace(plugin, volumes_max=min(plugin.volumes_max, INT64_MAX)) for plugin in description.csi),
+    )
+
+
+def without_foreign_identities(description: NodeDescription, others: Iterable[NodeState]) -> NodeDescription:
+    """Return a description without the identities that another node has reported first.
+
+    With another node's WireGuard key, a node would replace that peer on all other nodes. With its id in a CSI plugin,
+    it would have volumes attached to that node and detached from it. A node that has left the swarm owns nothing, so
+    that its host can join again.
+    """
+    owners = [node.description for node in others if node.message != LEFT]
+    key_is_taken = any(owner.tunnel_key == description.tunnel_key for owner in owners)
+    csi_ids = {(plugin.plugin, plugin.node_id) for owner in owners for plugin in owner.csi}
+    return replace(
+        description,
+        tunnel_key=b"" if key_is_taken else description.tunnel_key,
+        csi=tuple(plugin for plugin in description.csi if (plugin.plugin, plugin.node_id) not in csi_ids),
+    )

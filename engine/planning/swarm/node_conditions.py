@@ -1,0 +1,78 @@
+"""The conditions of a node in the swarm's log (docs/health.md). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from engine.aggregates.swarm.task import Phase, TaskState
+from engine.aggregates.values.condition import Condition, Severity
+from engine.aggregates.values.network.drivers import MTU_OPTION
+from engine.aggregates.values.swarm.data_path import PathFault
+from engine.printable import printable
+
+LEADER_KINDS = frozenset({"data_path", "mtu", "lag", "tasks"})
+"""What the leader finds out about a node."""
+STUCK_AFTER_NS = 5 * 60 * 10**9
+STUCK_REMEDY = "`docker service ps --no-trunc SERVICE` and `replay why SERVICE` say what they wait for."
+_SWARM_KINDS = LEADER_KINDS | {"swarm", "managers", "nodes", "node"}
+_REPORTED_MAX = 4
+_NAME_LENGTH_MAX, _TEXT_LENGTH_MAX = 64, 200
+
+
+def reportable(conditions: Iterable[Condition]) -> tuple[Condition, ...]:
+    """Return the conditions of a node's own host that its heartbeat may carry, errors first.
+
+    The leader applies this again, because it does not trust a worker.
+    """
+    of_host = [condition for condition in conditions if condition.kind not in _SWARM_KINDS]
+    of_host.sort(key=lambda condition: (condition.severity is not Severity.ERROR, condition.key))
+    return tuple(
+        replace(
+            condition,
+            kind=printable(condition.kind[:_NAME_LENGTH_MAX]),
+            subject=printable(condition.subject[-_NAME_LENGTH_MAX:]),
+            cause=printable(condition.cause[:_TEXT_LENGTH_MAX]),
+            remedy=printable(condition.remedy[:_TEXT_LENGTH_MAX]),
+            since=0,
+        )
+        for condition in of_host[:_REPORTED_MAX]
+    )
+
+
+def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Condition:
+    """Describe a fault that one node has found on its way to another."""
+    if fault.mtu:
+        kind = "mtu"
+        cause = f"packets of {fault.mtu} bytes do not get from {node_name} to {peer_name}, although small ones do"
+        remedy = (
+            f"Raise the MTU between them to {fault.mtu}, or create the overlay networks, including ingress, with a"
+            f" smaller `--opt {MTU_OPTION}`."
+        )
+    else:
+        kind = "data_path"
+        cause = f"overlay traffic between {node_name} and {peer_name} does not get through on UDP port {fault.port}"
+        remedy = "Open this port in both directions, on both hosts and in every firewall between them."
+    subject = f"{peer_name}:{fault.port}"
+    return Condition(kind=kind, subject=subject, severity=Severity.WARNING, cause=cause, remedy=remedy)
+
+
+def lag_condition(node_name: str, lag_s: int) -> Condition:
+    """Describe a manager that receives the log too slowly."""
+    cause = f"manager {node_name} is more than {lag_s} seconds behind the leader"
+    remedy = "Check its disk, its load and its network. Changes are slow while the majority depends on it."
+    return Condition(kind="lag", severity=Severity.WARNING, cause=cause, remedy=remedy)
+
+
+def is_stuck(task: TaskState, now: int) -> bool:
+    """Whether a task should run, and has made no progress towards that for five minutes."""
+    is_waiting = task.desired is Phase.RUNNING and task.seen.phase.rank < Phase.RUNNING.rank
+    return is_waiting and now - task.updated_at > STUCK_AFTER_NS
+
+
+def stuck_condition(node_name: str) -> Condition:
+    """Describe a node that has stuck tasks."""
+    cause = f"tasks on {node_name} have not started for five minutes"
+    remedy = f"`docker node ps` lists them. {STUCK_REMEDY}"
+    return Condition(kind="tasks", subject=node_name, severity=Severity.WARNING, cause=cause, remedy=remedy)

@@ -1,0 +1,1 @@
+"""The leader's planners: they turn services into tasks, and schedule, update and restart those."""

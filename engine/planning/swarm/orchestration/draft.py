@@ -1,0 +1,184 @@
+"""One transaction for one service, while the planners write it.
+
+Each command is applied to the draft's own states at once, by the real deciders. A planner therefore sees the work of
+those before it, and a task is made, placed and given its addresses in one commit.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import itertools
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command
+from engine.aggregates.swarm import service as services
+from engine.aggregates.swarm import task as tasks
+from engine.aggregates.swarm.service import BeginPlan, ServiceState
+from engine.aggregates.swarm.task import (
+    CreateTask,
+    Phase,
+    ReportTask,
+    TaskCommands,
+    TaskOrigin,
+    TaskState,
+    TaskStatus,
+    WantTask,
+)
+from engine.aggregates.values.swarm.cluster import ID_BYTES, SECOND_NS, new_id
+from engine.aggregates.values.swarm.service import Revision, ServiceSpec, TaskID
+from engine.planning.swarm.constraints import broken_constraint, is_eligible
+from engine.planning.swarm.specs import with_defaults
+from engine.projections.swarm.views import ClusterViews
+
+T = TypeVar("T")
+SKEW_NS = 5 * SECOND_NS
+STEP_COMMANDS = 200
+"""A loop of a planner stops when it has added this many commands. The next plan continues."""
+
+
+class Freshness:
+    """Tells which tasks of a service an update has to replace."""
+
+    def __init__(self, views: ClusterViews, service: ServiceState) -> None:
+        self._nodes = views.nodes
+        self._placement = service.spec.placement
+        wanted = _task_settings(service.revisions[service.version])
+        self._alike = {
+            key: each.spec.placement for key, each in service.revisions.items() if _task_settings(each) == wanted
+        }
+
+    def is_current(self, task: TaskState) -> bool:
+        """New constraints alone do not replace a task whose node satisfies them."""
+        placement = self._alike.get(task.revision)
+        if placement is None or placement.constraints == self._placement.constraints:
+            return placement is not None
+        node = self._nodes.get(task.node_id)
+        return node is None or not broken_constraint(node, self._placement)
+
+
+def _task_settings(revision: Revision) -> object:
+    """Clients send back the defaults that `inspect` has inserted, which is no change."""
+    spec = with_defaults(revision.spec)
+    return (
+        replace(spec.task_template, placement=replace(spec.placement, constraints=())),
+        revision.env,
+        revision.log_secrets,
+        revision.mount_secrets,
+        revision.network_secrets,
+        spec.endpoint.ports,
+    )
+
+
+class Draft:
+    """now: UTC ns. due_at: the earliest time that a planner waits for; 0 if there is none. lacks_resources:
+    whether the service waits for something that another service may release."""
+
+    def __init__(self, views: ClusterViews, service: ServiceState, now: int) -> None:
+        self.views = views
+        self.service = service
+        self.now = now
+        self.is_current = Freshness(views, service).is_current
+        self.due_at = 0
+        self.lacks_resources = False
+        self.slots: dict[str, dict[TaskID, TaskState]] = {}
+        """The tasks of each slot, oldest first."""
+        for task in sorted(views.tasks.of(service.id), key=lambda task: task.serial):
+            self.slots.setdefault(task.slot, {})[task.id] = task
+        self._basis = service
+        self._commands: list[Command] = []
+        self._new_tasks = 0
+
+    @property
+    def commands(self) -> tuple[Command, ...]:
+        basis = self._basis
+        if not self._commands or not basis.is_present:
+            return tuple(self._commands)
+        begin = BeginPlan(
+            service_id=basis.id, version=basis.version, tasks_made=basis.tasks_made, new_tasks=self._new_tasks
+        )
+        return (begin, *self._commands)
+
+    @property
+    def tasks(self) -> list[TaskState]:
+        return [task for slot in self.slots.values() for task in slot.values()]
+
+    def wanted(self, slot: str) -> list[TaskState]:
+        """Return the slot's tasks that should run: one, or two while an update starts the new one first."""
+        return [task for task in self.slots.get(slot, {}).values() if task.is_wanted]
+
+    def newest(self, slot: str) -> TaskState | None:
+        """Return the slot's last task, unless that is being removed."""
+        task = next(reversed(self.slots.get(slot, {}).values()), None)
+        return task if task is not None and task.desired is not Phase.REMOVE else None
+
+    def spec_of(self, task: TaskState) -> ServiceSpec:
+        return self.service.revisions[task.revision].spec
+
+    def may_fill(self, slot: str) -> bool:
+        """Whether the slot can get a new task now."""
+        spec = self.service.spec
+        return not spec.mode.is_global or is_eligible(self.views.nodes.get(slot), spec.placement)
+
+    def limited(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield items until the loop over them has added STEP_COMMANDS commands."""
+        limit = len(self._commands) + STEP_COMMANDS
+        return itertools.takewhile(lambda _: len(self._commands) < limit, items)
+
+    def has_waited(self, since: int, wait_ns: int) -> bool:
+        """Whether a wait is over. If not, the service is planned again then. A beginning in the future was stamped by a
+        manager whose clock is ahead; the wait is then skipped rather than made longer by that much."""
+        at = since + wait_ns if since <= self.now + SKEW_NS else 0
+        if at > self.now:
+            self.due_at = min(self.due_at or at, at)
+        return at <= self.now
+
+    def change(self, command: services.ServiceCommands) -> None:
+        if events := services.decide(self.service, command):
+            self.service = functools.reduce(services.DECIDER.evolve, events, self.service)
+            self.is_current = Freshness(self.views, self.service).is_current
+            self._commands.append(command)
+
+    def create(self, slot: str, desired: Phase, origin: TaskOrigin) -> None:
+        """Make a task of the current spec.
+
+        Its id follows from its number and the time. The number alone would repeat after a restore from a backup, and a
+        node would take the task for one that it has already run.
+        """
+        self._new_tasks += 1
+        service, serial = self.service, self._basis.tasks_made + self._new_tasks
+        task_id = TaskID(new_id(hashlib.sha256(f"{service.id}/{serial}/{self.now}".encode()).digest()[:ID_BYTES]))
+        self.slots.setdefault(slot, {})[task_id] = TaskState(id=task_id)
+        self.apply(
+            slot,
+            CreateTask(
+                task_id=task_id,
+                at=self.now,
+                service_id=service.id,
+                serial=serial,
+                revision=service.version,
+                slot=slot,
+                desired=desired,
+                origin=origin,
+            ),
+        )
+
+    def want(self, task: TaskState, desired: Phase, reason: str, *, gives_up: bool = False) -> None:
+        given_up = self.service.version if gives_up else 0
+        self.apply(task.slot, WantTask(task_id=task.id, at=self.now, desired=desired, reason=reason, given_up=given_up))
+
+    def report(self, task: TaskState, phase: Phase, error: str = "") -> None:
+        seen = replace(task.seen, phase=phase, error=error)
+        self.apply(task.slot, ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=seen))
+
+    def apply(self, slot: str, command: TaskCommands) -> None:
+        """Add the command if it changes its task."""
+        held, task_id = self.slots[slot], command.task_id
+        if events := tasks.decide(held[task_id], command):
+            held[task_id] = functools.reduce(tasks.DECIDER.evolve, events, held[task_id])
+            self._commands.append(command)
+        if held[task_id].status is TaskStatus.REMOVED:
+            del held[task_id]

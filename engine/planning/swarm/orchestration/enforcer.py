@@ -1,0 +1,94 @@
+"""Takes tasks from nodes that are lost, drained, or no longer satisfy their constraints (SWM-20, SWM-21)."""
+
+from __future__ import annotations
+
+from engine.aggregates.swarm.node import STOPPED, NodeState, NodeStatus
+from engine.aggregates.swarm.task import Phase, ReinstateTask, RemoveTask, TaskState, WantTask
+from engine.aggregates.values.swarm.cluster import HOUR_NS, SECOND_NS, Availability
+from engine.planning.swarm.constraints import broken_constraint
+from engine.planning.swarm.orchestration.draft import Draft
+from engine.planning.swarm.volumes import volume_objection
+
+RETURN_NS = 15 * SECOND_NS
+"""Containers outlive their engine. One that has stopped in order keeps its tasks if it returns within this time."""
+ORPHANED_NS = 24 * HOUR_NS
+
+
+def evict(draft: Draft) -> None:
+    """Shut down the tasks that cannot stay where they are. slots.py replaces them."""
+    spec = draft.service.spec
+    for task in draft.limited(draft.tasks):
+        if task.is_wanted and not task.has_ended and (reason := _objection(draft, task)):
+            # The task of a job may have done its work, or may still do it. Only the policy can allow a second one.
+            once = spec.mode.is_job and task.occupies and spec.restart.condition == "none"
+            if _may_return(draft, task):
+                shutdown = WantTask(
+                    task_id=task.id, at=draft.now, desired=Phase.SHUTDOWN, reason=reason, provisional=True
+                )
+                draft.apply(task.slot, shutdown)
+            else:
+                draft.want(task, Phase.SHUTDOWN, reason, gives_up=once)
+
+
+def _may_return(draft: Draft, task: TaskState) -> bool:
+    """Whether a task could go on if its node came back. The leader takes cluster volumes from a lost node."""
+    node = draft.views.nodes.get(task.node_id)
+    is_down = node is not None and node.status is NodeStatus.DOWN
+    return is_down and task.is_running and not (task.volumes or draft.service.spec.mode.is_job)
+
+
+def settle_evictions(draft: Draft) -> None:
+    """Let a node that has come back keep each task whose replacement has no node yet. Make other shutdowns final."""
+    for task in draft.limited(task for task in draft.tasks if task.provisional and task.occupies):
+        successors = [other for other in draft.slots[task.slot].values() if other.serial > task.serial]
+        node = draft.views.nodes.get(task.node_id)
+        if any(other.node_id for other in successors):
+            draft.want(task, Phase.SHUTDOWN, "its replacement has a node")
+        elif node is None or node.status is not NodeStatus.READY:
+            continue
+        elif reason := _objection(draft, task) or ("" if draft.is_current(task) else "the service was updated"):
+            draft.want(task, Phase.SHUTDOWN, reason)
+        else:
+            draft.apply(task.slot, ReinstateTask(task_id=task.id, at=draft.now))
+            for other in successors:
+                draft.want(other, Phase.REMOVE, f"task {task.id} is back")
+                draft.report(other, Phase.SHUTDOWN)
+                draft.apply(task.slot, RemoveTask(task_id=other.id, at=draft.now))
+
+
+def _objection(draft: Draft, task: TaskState) -> str:
+    if not task.node_id:
+        return "" if draft.may_fill(task.slot) else "its node is no longer eligible"
+    node = draft.views.nodes.get(task.node_id)
+    if node is None:
+        return "its node was removed"
+    if is_lost(draft, node) and not (task.is_running and node.runs_tasks):
+        return f"its node is down: {node.message}"
+    if node.spec.availability is Availability.DRAIN:
+        return "its node is drained"
+    broken, update = broken_constraint(node, draft.service.spec.placement), draft.service.update
+    # An update that brings a new constraint moves the tasks at its own pace.
+    if broken and (broken in draft.spec_of(task).placement.constraints or (update and update.completed_at)):
+        return f"its node no longer satisfies {broken}"
+    return volume_objection(draft.views, task)
+
+
+def is_lost(draft: Draft, node: NodeState | None) -> bool:
+    """Whether no reports are expected of a node."""
+    if node is None or node.status is not NodeStatus.DOWN:
+        return node is None
+    return node.message != STOPPED or draft.has_waited(node.down_at, RETURN_NS)
+
+
+def end_unattended(draft: Draft) -> None:
+    """End unwanted tasks whose end no node will report."""
+    for task in draft.limited(draft.tasks):
+        if task.is_wanted or task.has_ended:
+            continue
+        node = draft.views.nodes.get(task.node_id)
+        if not task.node_id:
+            draft.report(task, Phase.SHUTDOWN, task.seen.error)
+        elif node is None or (
+            is_lost(draft, node) and (task.desired is Phase.REMOVE or draft.has_waited(node.down_at, ORPHANED_NS))
+        ):
+            draft.report(task, Phase.ORPHANED)

@@ -1,0 +1,116 @@
+"""The leader's planners in their order, and which services need them.
+
+A plan depends only on the views and the time. What `Orchestrator` remembers saves work and changes no result, so a new
+leader begins with a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import msgspec
+
+from engine.aggregates.decider import Command
+from engine.aggregates.swarm.service import ServiceState
+from engine.planning.swarm.orchestration.allocator import plan_guests, plan_numbers, plan_withdrawals
+from engine.planning.swarm.orchestration.draft import Draft
+from engine.planning.swarm.orchestration.enforcer import end_unattended, evict, settle_evictions
+from engine.planning.swarm.orchestration.reaper import reap, remove_tasks
+from engine.planning.swarm.orchestration.restarts import restart_ended, start_ready
+from engine.planning.swarm.orchestration.rolling import advance_update, watch_update
+from engine.planning.swarm.orchestration.scheduler import schedule
+from engine.planning.swarm.orchestration.slots import fill_slots
+from engine.planning.swarm.volumes import plan_publications
+from engine.projections.swarm.views import ClusterViews
+
+PLANNERS = (
+    evict,
+    settle_evictions,
+    watch_update,
+    restart_ended,
+    fill_slots,
+    advance_update,
+    end_unattended,
+    start_ready,
+    schedule,
+    reap,
+)
+REMOVAL = (remove_tasks, end_unattended, reap)
+
+
+def plan_service(views: ClusterViews, service: ServiceState, now: int) -> Draft:
+    """Return the service's next transaction, which has no commands if there is nothing to do now."""
+    draft = Draft(views, service, now)
+    for planner in PLANNERS if service.is_present else REMOVAL:
+        planner(draft)
+    return draft
+
+
+class _Idle(msgspec.Struct, frozen=True):
+    """A plan without commands: what it has read, and the fields of its `Draft`."""
+
+    inputs: object
+    due_at: int
+    lacks_resources: bool
+
+
+class Orchestrator:
+    def __init__(self, views: ClusterViews) -> None:
+        self._views = views
+        self._idle: dict[str, _Idle] = {}
+
+    @property
+    def due_at(self) -> int:
+        """When the next round is needed if no event comes before; 0 for never."""
+        return min((idle.due_at for idle in self._idle.values() if idle.due_at), default=0)
+
+    def round(self) -> Iterator[tuple[str, Callable[[int], tuple[Command, ...]]]]:
+        """Yield streams with their planners, which take the time. Execute each one's commands before the next."""
+        views = self._views
+        self._idle = {key: idle for key, idle in self._idle.items() if views.services.get(key)}
+        if len(views.services) or any(network.guests for network in views.networks):
+            yield "nodes", partial(plan_numbers, views)
+        for network in views.networks:
+            if network.guests or network.ipam_plugin:
+                yield f"swarm_network:{network.id}", partial(self._plan_network, network.id)
+        for service in views.services:
+            yield f"service:{service.id}", partial(self._plan, service.id)
+        if len(views.volumes):  # After the services, so that a task's successor can take over its publication.
+            yield "volumes", partial(plan_publications, views)
+
+    def _plan_network(self, network_id: str, _now: int) -> tuple[Command, ...]:
+        network = self._views.networks.get(network_id)
+        if network is None:
+            return ()
+        withdrawals = plan_withdrawals(self._views, network) if network.ipam_plugin else ()
+        return (*withdrawals, *plan_guests(self._views, network))
+
+    def _plan(self, service_id: str, now: int) -> tuple[Command, ...]:
+        service, idle = self._views.services.get(service_id), self._idle.pop(service_id, None)
+        if service is None:
+            return ()
+        if (
+            idle is None
+            or 0 < idle.due_at <= now
+            or idle.inputs != self._inputs(service, lacks_resources=idle.lacks_resources)
+        ):
+            draft = plan_service(self._views, service, now)
+            if commands := draft.commands:
+                return commands
+            idle = _Idle(
+                self._inputs(service, lacks_resources=draft.lacks_resources), draft.due_at, draft.lacks_resources
+            )
+        self._idle[service_id] = idle
+        return ()
+
+    def _inputs(self, service: ServiceState, *, lacks_resources: bool) -> object:
+        views = self._views
+        others = (
+            (views.tasks.revision, views.services.revision, views.networks.revision, *views.grants)
+            if lacks_resources
+            else ()
+        )
+        mounts = (mount for each in service.revisions.values() for mount in each.spec.container.mounts)
+        volumes = views.volumes.revision if any(mount.type == "cluster" for mount in mounts) else 0
+        return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, volumes, others

@@ -1,0 +1,109 @@
+"""Replaces tasks that have ended, as their restart policy says, and lets replacements start (SWM-13).
+
+Each task inherits the attempts of its slot, so neither a new leader nor the reaper makes the cluster forget them.
+"""
+
+from __future__ import annotations
+
+from engine.aggregates.swarm.service import UpdateState
+from engine.aggregates.swarm.task import Phase, TaskOrigin, TaskState
+from engine.aggregates.values.swarm.cluster import SECOND_NS
+from engine.aggregates.values.swarm.service import RESTART_DELAY_NS, TaskRestartPolicy
+from engine.planning.swarm.orchestration.draft import Draft
+from engine.planning.swarm.orchestration.enforcer import is_lost
+
+DELAY_NS_MIN = SECOND_NS // 10
+"""Without any delay, a task that is rejected at once would fill the log as fast as the disks allow."""
+CRASH_NS = 60 * SECOND_NS
+"""A task that fails before it has run this long has crashed."""
+INSTANT_EXIT_NS = 2 * SECOND_NS
+"""So has one that exits with code 0 this soon, such as a shell without input or a server that forks."""
+CRASHES_WITHOUT_BACKOFF = 100
+BACKOFF_NS_MAX = 300 * SECOND_NS
+"""Each restart stays in the log, so a slot that keeps crashing waits longer and longer, up to this."""
+FAILURES_NS = 300 * SECOND_NS
+FAILURES_KEPT = 25
+PREDECESSOR_NS = 60 * SECOND_NS
+"""How long a task waits for the end of the one that it replaces, beyond that one's grace period."""
+
+
+def restart_ended(draft: Draft) -> None:
+    """A completed task of a job stays wanted: it is the record of its completion."""
+    is_job = draft.service.spec.mode.is_job
+    for task in draft.limited(draft.tasks):
+        if not (task.is_wanted and task.has_ended):
+            continue
+        if is_job and (task.seen.phase is Phase.COMPLETE or task.revision != draft.service.version):
+            continue
+        if draft.has_waited(task.created_at, task.delay_ns):  # A task may be rejected before its own delay is over.
+            _restart(draft, task)
+
+
+def _restart(draft: Draft, task: TaskState) -> None:
+    policy, now = draft.service.spec.restart, draft.now
+    past = task.origin if draft.is_current(task) else TaskOrigin()
+    recent = tuple(at for at in past.attempted_at if at > now - (policy.window or 0))
+    failed = task.seen.phase is not Phase.COMPLETE
+    refusal = ""
+    if policy.condition == "none" or (policy.condition == "on-failure" and not failed):
+        refusal = f"it has ended, and the restart condition is {policy.condition}"
+    elif policy.max_attempts and (len(recent) if policy.window else past.attempts) >= policy.max_attempts:
+        refusal = f"it has ended, and the restart attempts ({policy.max_attempts}) are used up"
+    draft.want(task, Phase.SHUTDOWN, refusal or "it has ended", gives_up=bool(refusal) and draft.is_current(task))
+    if refusal or not draft.may_fill(task.slot) or any(map(draft.is_current, draft.wanted(task.slot))):
+        return
+    update = draft.service.update
+    if update is not None and update.state is UpdateState.ROLLBACK_STARTED and not draft.is_current(task):
+        # The spec that has failed is gone, so nothing calls for a delay. The rollback waits for this task.
+        reason = f"the service was rolled back (version {draft.service.version})"
+        draft.create(task.slot, Phase.READY, TaskOrigin(reason=reason, replaces=task.id, by_update=True))
+        return
+    failures = [each for each in past.failures if each[1] > now - FAILURES_NS]
+    if failed:
+        failures.append((task.node_id, now))
+    crashes = past.crashes + 1 if _has_crashed(task, policy) else 0
+    origin = TaskOrigin(
+        crashes=crashes,
+        reason="the restart policy replaces a task that has ended",
+        replaces=task.id,
+        not_before=now + max(policy.delay_ns, DELAY_NS_MIN, _backoff_ns(crashes)),
+        attempts=past.attempts + 1,
+        attempted_at=(*recent, now) if policy.window and policy.max_attempts else (),
+        failures=tuple(failures[-FAILURES_KEPT:]),
+    )
+    draft.create(task.slot, Phase.READY, origin)
+
+
+def _has_crashed(task: TaskState, policy: TaskRestartPolicy) -> bool:
+    """A longer delay than the default is a way to run a command periodically, so its successes never count."""
+    ran_ns = task.seen_at - task.running_at if task.running_at else 0
+    if task.seen.phase is Phase.COMPLETE:
+        return ran_ns < INSTANT_EXIT_NS and policy.delay_ns <= RESTART_DELAY_NS
+    return ran_ns < CRASH_NS
+
+
+def is_in_crash_loop(task: TaskState, now: int) -> bool:
+    """Whether a task's start is or was delayed by the crashes before it, and it has not run long enough to end them."""
+    has_recovered = task.is_running and now - task.running_at >= CRASH_NS
+    is_active = task.is_wanted and not task.has_ended
+    return is_active and task.origin.crashes > CRASHES_WITHOUT_BACKOFF and not has_recovered
+
+
+def _backoff_ns(crashes: int) -> int:
+    excess = crashes - CRASHES_WITHOUT_BACKOFF
+    return min(SECOND_NS << min(excess, 16), BACKOFF_NS_MAX) if excess > 0 else 0
+
+
+def start_ready(draft: Draft) -> None:
+    """Let a prepared task start when its delay is over and the earlier tasks of its slot have stopped."""
+    for task in draft.limited(draft.tasks):
+        if task.desired is not Phase.READY or task.has_ended or not draft.has_waited(task.created_at, task.delay_ns):
+            continue
+        if not any(_is_stopping(draft, other) for other in draft.slots[task.slot].values()):
+            draft.want(task, Phase.RUNNING, "its slot is free")
+
+
+def _is_stopping(draft: Draft, task: TaskState) -> bool:
+    if task.is_wanted or not task.occupies or is_lost(draft, draft.views.nodes.get(task.node_id)):
+        return False
+    return not draft.has_waited(task.updated_at, draft.spec_of(task).container.stop_grace_ns + PREDECESSOR_NS)

@@ -1,0 +1,245 @@
+"""Chooses nodes for pending tasks, or says why there is none (SWM-14, SWM-15, SWM-23).
+
+Filters remove the nodes that cannot take a task. The others form a tree with one level for each spread preference, and
+a heap in each branch, so that a choice takes logarithmic time. Messages are those of swarmkit manager/scheduler.
+"""
+
+from __future__ import annotations
+
+import functools
+import heapq
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+
+from engine.aggregates.network.network import NetworkSettings
+from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.swarm.task import AssignTask, Claims, Phase, TaskState, TaskStatus, VolumeAttachment
+from engine.aggregates.values.network.drivers import is_encrypted
+from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
+from engine.aggregates.values.swarm.service import Amounts, DiscreteResource, Placement, ServiceSpec
+from engine.errors import Rejected
+from engine.planning.swarm.constraints import broken_constraint, has_platform, node_property, takes_tasks
+from engine.planning.swarm.networks import data_version, tunnel_key, tunnel_version
+from engine.planning.swarm.orchestration.allocator import AddressBook, allocate_endpoint
+from engine.planning.swarm.orchestration.draft import Draft
+from engine.planning.swarm.orchestration.restarts import FAILURES_NS
+from engine.planning.swarm.templates import TaskTemplates
+from engine.planning.swarm.volumes import VolumeBook
+
+FAILURES_MAX = 5
+"""A node on which a service has failed this often in five minutes is its last choice."""
+
+
+class Candidate:
+    """A node during one plan. replicas: the service's tasks on it. failures: recent ones of the service."""
+
+    def __init__(self, node: NodeState, claimed: Counter[str], replicas: int = 0, failures: int = 0) -> None:
+        self.node = node
+        self.claimed = claimed
+        self.replicas = replicas
+        self._penalty = failures if failures >= FAILURES_MAX else 0
+
+    @property
+    def rank(self) -> tuple[int, ...]:
+        return self._penalty, self.replicas, self.claimed["tasks"]
+
+    def take(self, needs: Needs) -> tuple[NodeID, Claims] | None:
+        """Reserve room for one task, if there is any."""
+        claims = needs.claims_on(self)
+        if isinstance(claims, str):
+            return None
+        self.claimed.update(claims, tasks=1)
+        self.replicas += 1
+        return self.node.id, claims
+
+
+class Needs:
+    """What the tasks of one spec need of a node. ip_version: of the cluster's tunnels."""
+
+    def __init__(
+        self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = (), ip_version: int = 4
+    ) -> None:
+        self._ip_version = ip_version
+        self.placement = placement
+        self.volumes_on: Callable[[NodeState], tuple[VolumeAttachment, ...] | str] = lambda _: ()
+        """Returns the cluster volumes that the next task would get on a node, or why it would not."""
+        self._tunnels = spec.needs_ingress or any(each.driver == "overlay" for each in networks)
+        self._encrypts = any(each.driver == "overlay" and is_encrypted(each.options) for each in networks)
+        self._reserved = spec.resources.reservations or Amounts()
+        self._ports = [
+            f"port:{port.place}" for port in spec.endpoint.ports if port.published_port and not port.is_ingress
+        ]
+        log = spec.task_template.log_driver
+        volumes = [mount.volume_options.driver_config for mount in spec.container.mounts if mount.volume_options]
+        self._plugins = [
+            *(("Network", network.driver) for network in networks if not network.ingress),
+            *(("Volume", driver.name) for driver in volumes if driver is not None and driver.name),
+            *([("Log", log.name)] if log is not None and log.name not in ("", "none") else []),
+        ]
+
+    def claims_on(self, candidate: Candidate) -> Claims | str:
+        """Return what a task would take of the node, or the first filter's refusal with `{}` for a number of nodes."""
+        node, placement = candidate.node, self.placement
+        plugins = node.description.plugins
+        if not takes_tasks(node):
+            return "{} not available for new tasks"
+        claims = self._resources(candidate)
+        if claims is None:
+            return "insufficient resources on {}"
+        if any((kind, name) not in plugins and (kind, f"{name}:latest") not in plugins for kind, name in self._plugins):
+            return "missing plugin on {}"
+        if self._tunnels and data_version(node) != self._ip_version:
+            return f"no IPv{self._ip_version} address for the data path (--data-path-addr) on {{}}"
+        if self._encrypts and not tunnel_key(node):
+            return "no WireGuard for encrypted networks on {}"
+        if broken_constraint(node, placement):
+            return "scheduling constraints not satisfied on {}"
+        if not has_platform(node, placement):
+            return "unsupported platform on {}"
+        if any(candidate.claimed[port] for port in self._ports):
+            return "host-mode port already in use on {}"
+        if 0 < placement.max_replicas <= candidate.replicas:
+            return "max replicas per node limit exceed"
+        if isinstance(reason := self.volumes_on(node), str):
+            return "cannot fulfill requested CSI volume mounts on {}: " + reason
+        return claims | dict.fromkeys(self._ports, 1)
+
+    def _resources(self, candidate: Candidate) -> dict[str, int] | None:
+        said, claimed, reserved = candidate.node.description, candidate.claimed, self._reserved
+        wanted = [(reserved.nano_cpus, {"cpu": said.nano_cpus}), (reserved.memory_bytes, {"memory": said.memory_bytes})]
+        for each in reserved.generic_resources:
+            named, discrete = each.named_resource_spec, each.discrete_resource_spec or DiscreteResource()
+            name, amount = (f"{named.kind}={named.value}", 1) if named else (discrete.kind, discrete.value)
+            offered = said.generic_resources.items()
+            wanted.append(
+                (amount, {f"resource:{key}": has for key, has in offered if name in (key, key.partition("=")[0])})
+            )
+        claims: dict[str, int] = {}
+        for amount, sources in wanted:
+            for key, has in sources.items():
+                if (part := min(amount, has - claimed[key] - claims.get(key, 0))) > 0:
+                    claims[key] = claims.get(key, 0) + part
+                    amount -= part
+            if amount:
+                return None
+        return claims
+
+    def explain(self, candidates: Iterable[Candidate]) -> str:
+        """Return which filter has refused how many nodes."""
+        refusals = Counter(found for each in candidates if isinstance(found := self.claims_on(each), str))
+        parts = [
+            words.replace("{}", "1 node" if count == 1 else f"{count} nodes", 1)
+            for words, count in refusals.most_common()
+        ]
+        return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"
+
+
+class SpreadTree:
+    """Nodes, grouped by the value of each of the labels in turn. A task goes to the group that has fewest."""
+
+    def __init__(self, candidates: Sequence[Candidate], labels: Sequence[str]) -> None:
+        self._replicas = sum(each.replicas for each in candidates)
+        self._children: Sequence[Candidate | SpreadTree] = candidates
+        if labels:
+            groups: dict[str, list[Candidate]] = {}
+            for each in candidates:
+                groups.setdefault(node_property(each.node, labels[0]) or "", []).append(each)
+            self._children = [SpreadTree(group, labels[1:]) for group in groups.values()]
+        self._heap = sorted((child.rank, index) for index, child in enumerate(self._children))
+
+    @property
+    def rank(self) -> tuple[int, ...]:
+        return (self._replicas, *(self._heap[0][0] if self._heap else ()))
+
+    def take(self, needs: Needs) -> tuple[NodeID, Claims] | None:
+        """Reserve room for one task on the best node, if there is any."""
+        while self._heap:
+            _, index = heapq.heappop(self._heap)
+            found = self._children[index].take(needs)
+            if found is not None:
+                heapq.heappush(self._heap, (self._children[index].rank, index))
+                self._replicas += 1
+                return found
+        return None
+
+
+def schedule(draft: Draft) -> None:
+    """Allocate the service's endpoint, then give each pending task a node and addresses."""
+    book = AddressBook(draft.views)
+    try:
+        allocate_endpoint(draft, book)
+        pending = _pending(draft)
+        candidates = _candidates(draft) if pending else {}
+        volumes = functools.cache(partial(VolumeBook, draft.views))
+        for revision in sorted({task.revision for task in pending}):
+            _place(draft, [task for task in pending if task.revision == revision], candidates, book, volumes)
+    except Rejected as shortage:
+        draft.lacks_resources = True
+        for task in draft.limited(task for task in _pending(draft) if not task.seen.error.startswith("no suitable")):
+            draft.report(task, Phase.PENDING, shortage.message)
+
+
+def _pending(draft: Draft) -> list[TaskState]:
+    return [task for task in draft.tasks if task.status is TaskStatus.PENDING and task.is_wanted]
+
+
+def _candidates(draft: Draft) -> dict[str, Candidate]:
+    active = [task for task in draft.tasks if task.is_wanted and not task.has_ended]
+    # A task that an update is replacing does not count, or `start-first` could never pass a limit of replicas.
+    replaced = {task.slot for task in active if draft.is_current(task)}
+    replicas = Counter(task.node_id for task in active if draft.is_current(task) or task.slot not in replaced)
+    failures = Counter(node for task in active for node, at in task.origin.failures if at > draft.now - FAILURES_NS)
+    return {
+        node.id: Candidate(node, draft.views.tasks.claimed(node.id), replicas[node.id], failures[node.id])
+        for node in sorted(draft.views.nodes, key=lambda node: node.id)
+    }
+
+
+def _place(
+    draft: Draft,
+    tasks: Sequence[TaskState],
+    candidates: Mapping[str, Candidate],
+    book: AddressBook,
+    volumes: Callable[[], VolumeBook],
+) -> None:
+    """tasks: of one revision. Raises Rejected if a network has no address left."""
+    spec, placement = draft.spec_of(tasks[0]), draft.service.spec.placement
+    networks = [*filter(None, map(draft.views.networks.get, spec.network_ids))]
+    if spec.needs_ingress:
+        networks += (network for network in draft.views.networks if network.ingress)
+    needs = Needs(spec, placement, [network.settings for network in networks], tunnel_version(draft.views))
+    new_tree = partial(
+        SpreadTree, list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences]
+    )
+    tree, refusal, last_mounts = new_tree(), "", None
+    has_volumes = any(mount.type == "cluster" for mount in spec.container.mounts)
+    for task in draft.limited(tasks):
+        among: Collection[Candidate] = candidates.values()
+        if has_volumes and (mounts := TaskTemplates(spec, task, NodeDescription()).cluster_mounts()) != last_mounts:
+            # With a source such as `data{{.Task.Slot}}`, the nodes that have refused one task may take the next.
+            tree, refusal, last_mounts = new_tree(), "", mounts
+            needs.volumes_on = partial(volumes().choose, mounts)
+        if spec.mode.is_global:
+            among = own = [candidates[task.slot]] if task.slot in candidates else []
+            tree, refusal = SpreadTree(own, ()), ""
+        found = tree.take(needs)
+        if found is None:
+            draft.lacks_resources, refusal = True, refusal or needs.explain(among)
+            draft.report(task, Phase.PENDING, refusal)
+            continue
+        try:
+            addresses = book.take(task.id, spec.network_ids)
+        except Rejected as shortage:
+            draft.report(task, Phase.PENDING, shortage.message)
+            raise
+        chosen = needs.volumes_on(candidates[found[0]].node)
+        assert not isinstance(chosen, str), "the node has passed this filter"
+        if chosen:
+            volumes().take(found[0], chosen)
+        draft.apply(
+            task.slot,
+            AssignTask(
+                task_id=task.id, at=draft.now, node_id=found[0], claims=found[1], addresses=addresses, volumes=chosen
+            ),
+        )

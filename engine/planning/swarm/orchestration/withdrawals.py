@@ -1,0 +1,40 @@
+"""Decides when a task that is to be stopped has left the load balancers of all nodes."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Collection, Mapping
+
+from engine.aggregates.swarm.node import NodeStatus
+from engine.aggregates.swarm.task import TaskState
+from engine.aggregates.values.swarm.cluster import NodeID
+from engine.aggregates.values.swarm.service import TaskID
+from engine.projections.swarm.views import ClusterViews
+
+Confirmations = Mapping[NodeID, Collection[TaskID] | None]
+"""By node, the draining tasks that its rules no longer have. None for an earlier version, which does not say."""
+
+
+def withdrawn_tasks(views: ClusterViews, confirmations: Confirmations) -> list[TaskID]:
+    """Return the draining tasks that every ready node with a rule for them has confirmed."""
+    ready = {node.id for node in views.nodes if node.status is NodeStatus.READY}
+
+    @functools.cache
+    def nodes_on(network_id: str) -> set[NodeID]:
+        network = views.networks.get(network_id)
+        with_guests = {guest.node_id for guest in network.guests.values()} if network is not None else set()
+        return with_guests | {task.node_id for task in views.tasks if task.occupies and network_id in task.addresses}
+
+    def balancers(task: TaskState) -> set[NodeID]:
+        service = views.services.find(task.service_id)
+        if any(port.is_ingress for port in service.ports):
+            return ready
+        return ready & set[NodeID]().union(*map(nodes_on, service.vips))
+
+    def has_confirmed(node_id: NodeID, task_id: TaskID) -> bool:
+        confirmed = confirmations.get(node_id, ())
+        return confirmed is None or task_id in confirmed
+
+    candidates = {task_id for confirmed in confirmations.values() for task_id in confirmed or ()}
+    tasks = (task for task in map(views.tasks.get, sorted(candidates)) if task is not None and task.is_draining)
+    return [task.id for task in tasks if all(has_confirmed(node_id, task.id) for node_id in balancers(task))]

@@ -1,0 +1,44 @@
+"""The rules between a service and the other objects of its cluster: networks, ports, secrets and configs.
+
+The manager that gets a request checks them, and the leader again in the order of the log (swarm/manager/rules.py).
+Messages are those of swarmkit manager/controlapi.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from engine.aggregates.values.swarm.cluster import refused
+from engine.aggregates.values.swarm.service import ServiceSpec
+from engine.planning.swarm.networks import NODE_NETWORKS
+from engine.planning.swarm.orchestration.allocator import check_ports
+from engine.planning.swarm.specs import require
+from engine.projections.swarm.views import ClusterViews
+
+
+def resolved_spec(views: ClusterViews, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+    """Return the spec with the ids of its networks. service_id: of the service that is updated. Raises Rejected."""
+    networks = tuple(replace(each, target=_network_id(views, each.target)) for each in spec.task_template.networks)
+    spec = replace(spec, task_template=replace(spec.task_template, networks=networks))
+    require(len(set(spec.network_ids)) == len(networks), "a service can be attached to a network only once")
+    require(
+        "host" not in spec.network_ids or (len(networks) == 1 and not spec.needs_ingress),
+        "a service on the host network can have neither other networks nor ports in ingress mode",
+    )
+    others = (other for other in views.services if other.id != service_id and other.is_present)
+    check_ports(spec.endpoint.ports, ((other, (*other.ports, *other.spec.endpoint.ports)) for other in others))
+    if spec.needs_ingress and not any(network.ingress for network in views.networks):
+        raise refused("FailedPrecondition", "service needs ingress network, but no ingress network is present")
+    for kind, known in (("secret", views.secrets), ("config", views.configs)):
+        wanted = (each for each in spec.container.references if kind == each.KIND)
+        missing = [each.name for each in wanted if (found := known.get(each.id)) is None or found.name != each.name]
+        require(not missing, f"{kind}{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}")
+    return spec
+
+
+def _network_id(views: ClusterViews, reference: str) -> str:
+    if reference in NODE_NETWORKS:
+        return reference
+    network = views.networks.find(reference)
+    require(not network.ingress, f'Service cannot be explicitly attached to the ingress network "{network.name}"')
+    return network.id

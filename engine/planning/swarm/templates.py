@@ -1,0 +1,110 @@
+"""Fills in templates such as `{{.Node.Hostname}}` for one task. Source: swarmkit template/."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from engine.aggregates.swarm.task import TaskState
+from engine.aggregates.values.container.config import Mount
+from engine.aggregates.values.swarm.cluster import NodeDescription
+from engine.aggregates.values.swarm.service import ContainerSpec, ServiceSpec
+from engine.errors import Reason, Rejected
+from engine.gocompat.template_functions import joined
+from engine.gocompat.templates import Allowance, Call, Template, TemplateError
+
+EXPANDED_LENGTH_MAX = 8 << 20
+"""How many characters the templates of one task may yield in all."""
+NAME_LENGTH_MAX, NAME_STEPS_MAX = 512, 100
+"""Of a hostname or the source of a cluster mount, which managers fill in for every task."""
+
+
+class _Fields(dict[str, object]):
+    """A struct of Go: unlike in a map, an unknown name is an error."""
+
+    def __contains__(self, name: object) -> bool:
+        return True
+
+    def __missing__(self, name: str) -> object:
+        raise KeyError(f"can't evaluate field {name} in type struct")
+
+
+class TaskTemplates:
+    """Methods raise Rejected."""
+
+    def __init__(self, spec: ServiceSpec, task: TaskState, node: NodeDescription) -> None:
+        self._spec = spec
+        platform = _Fields(Architecture=node.architecture, OS=node.os)
+        self._fields = {
+            "Service": _Fields(ID=task.service_id, Name=spec.name, Labels=spec.labels),
+            "Node": _Fields(ID=task.node_id, Hostname=node.hostname, Platform=platform),
+            "Task": _Fields(ID=task.id, Name=task.name_in(spec.name), Slot=task.slot),
+        }
+        self._allowance = Allowance(EXPANDED_LENGTH_MAX)
+
+    def container(self) -> ContainerSpec:
+        """Return the container's spec with its hostname, environment and mounts filled in."""
+        container = self._spec.container
+        pairs = (entry.partition("=") for entry in container.env)
+        env = tuple(name + equals + self._expand(value, f"env {name}") for name, equals, value in pairs)
+        return replace(container, env=env, hostname=self.hostname(), mounts=tuple(map(self._mount, container.mounts)))
+
+    def cluster_mounts(self) -> tuple[Mount, ...]:
+        """Return the mounts of cluster volumes, with their sources filled in."""
+        mounts = (each for each in self._spec.container.mounts if each.type == "cluster")
+        return tuple(replace(each, source=self._name(each.source, "mount source")) for each in mounts)
+
+    def hostname(self) -> str:
+        return self._name(self._spec.container.hostname, "hostname")
+
+    def content(self, name: str, data: bytes, values: Mapping[str, bytes]) -> bytes:
+        """Fill in a secret or config. values: of those that the task has, by id."""
+        container = self.container()
+        env = dict(entry.partition("=")[::2] for entry in container.env)
+
+        def read(kind: str, target: str) -> str:
+            for each in container.references:
+                if kind == each.KIND and each.file is not None and each.file.name == target:
+                    return values[each.id].decode(errors="surrogateescape")
+            raise ValueError(f"{kind} target {target} not found")
+
+        text = self._expand(
+            data.decode(errors="surrogateescape"),
+            name,
+            secret=partial(read, "secret"),
+            config=partial(read, "config"),
+            env=lambda key: env.get(key, ""),
+        )
+        return text.encode(errors="surrogateescape")
+
+    def _mount(self, mount: Mount) -> Mount:
+        options = mount.volume_options
+        if options is not None:
+            driver = options.driver_config
+            driver = driver and replace(driver, options=self._values(driver.options))
+            options = replace(options, labels=self._values(options.labels), driver_config=driver)
+        source, target = self._expand(mount.source, "mount source"), self._expand(mount.target, "mount target")
+        return replace(mount, source=source, target=target, volume_options=options)
+
+    def _values(self, given: Mapping[str, str] | None) -> Mapping[str, str] | None:
+        return given and {key: self._expand(value, f"volume option {key}") for key, value in given.items()}
+
+    def _name(self, text: str, what: str) -> str:
+        if "{{" in text and len(text) > NAME_LENGTH_MAX:
+            raise Rejected(Reason.INVALID, f"expanding {what} failed: the template is too long")
+        return self._expand(text, what, Allowance(8 * NAME_LENGTH_MAX, NAME_STEPS_MAX))
+
+    def _expand(self, text: str, what: str, allowance: Allowance | None = None, /, **functions: Call) -> str:
+        if "{{" not in text:
+            return text
+        functions |= {
+            "join": lambda between, *parts: joined(parts, between),
+            "index": lambda held, key: held.get(key, ""),
+        }
+        try:
+            template = Template("expansion", text, functions, type_name="*template.Context")
+            return template.execute(self._fields, allowance or self._allowance)
+        except (TemplateError, RecursionError) as error:
+            raise Rejected(Reason.INVALID, f"expanding {what} failed: {error}") from error

@@ -1,0 +1,82 @@
+"""Plans the creation and the end of cluster volumes. Messages are those of swarmkit manager/controlapi/volume.go."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command
+from engine.aggregates.swarm.volume import ClusterVolumeState, CreateClusterVolume, ForgetClusterVolume
+from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.values.swarm.cluster_volume import AccessMode, CapacityRange, VolumeSecret, VolumeSettings
+from engine.planning.swarm.specs import choice, require
+from engine.planning.volume import check_name
+from engine.projections.swarm.views import ClusterViews
+
+SETTINGS_BYTES_MAX = 64 << 10
+SECRETS_BYTES_MAX = 512 << 10
+"""A node gets a volume with all its secrets as one item."""
+
+
+def create_cluster_volume(
+    views: ClusterViews, settings: VolumeSettings, volume_id: str, at: int
+) -> tuple[Command, ...]:
+    """Raises Rejected."""
+    spec, capacity = settings.spec, settings.spec.capacity_range or CapacityRange()
+    require(settings.driver, "driver must be specified")
+    require(settings.name, "meta: name must be provided")
+    check_name(settings.name)
+    require(
+        len(msgspec.msgpack.encode(settings)) <= SETTINGS_BYTES_MAX,
+        f"a spec must be at most {SETTINGS_BYTES_MAX} bytes",
+    )
+    require(not 0 < capacity.limit_bytes < capacity.required_bytes, "the required capacity exceeds its limit")
+    spec = replace(
+        spec,
+        access_mode=_access_mode(spec.access_mode),
+        secrets=resolved_secrets(views, spec.secrets),
+        availability=checked_availability(spec.availability),
+    )
+    return (
+        ReserveName(kind=NameKind.VOLUME, name=settings.name, owner=volume_id),
+        CreateClusterVolume(volume_id=volume_id, at=at, settings=replace(settings, spec=spec)),
+    )
+
+
+def checked_availability(word: str) -> str:
+    """Raises Rejected."""
+    return choice(word, ("active", "pause", "drain"), 'invalid availability: "{}"')
+
+
+def forget_cluster_volume(volume: ClusterVolumeState, at: int) -> tuple[Command, ...]:
+    """The name is free only now, because a plugin would return the old volume for it."""
+    return (
+        ForgetClusterVolume(volume_id=volume.id, at=at),
+        ReleaseName(kind=NameKind.VOLUME, name=volume.name, owner=volume.id),
+    )
+
+
+def _access_mode(mode: AccessMode) -> AccessMode:
+    require(mode != AccessMode(), "AccessMode must not be nil")
+    require(
+        (mode.mount_volume is None) != (mode.block_volume is None),
+        "Volume AccessMode must specify either Mount or Block access type",
+    )
+    return replace(
+        mode,
+        scope=choice(mode.scope, ("single", "multi"), 'invalid scope: "{}"'),
+        sharing=choice(mode.sharing, ("none", "readonly", "onewriter", "all"), 'invalid sharing mode: "{}"'),
+    )
+
+
+def resolved_secrets(views: ClusterViews, wanted: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
+    """Return a volume's secrets with their ids. Raises Rejected."""
+    known = {word: each for each in views.secrets for word in (each.name, each.id)}
+    missing = [each.secret for each in wanted if each.secret not in known]
+    require(not missing, f"secret{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}")
+    values = [known[each.secret].value for each in wanted]
+    require(all(values), "a volume cannot use the secrets of a driver")
+    require(sum(len(each.box) for each in values if each) <= SECRETS_BYTES_MAX, "the volume's secrets are too long")
+    return tuple(replace(each, secret=known[each.secret].id) for each in wanted)

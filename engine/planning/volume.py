@@ -1,0 +1,56 @@
+"""Checks the name and the options of a new volume, with the messages of moby's volume service and local driver.
+
+Pure. Source: moby daemon/volume/service, daemon/volume/local.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.ids import RESTRICTED_NAME
+from engine.aggregates.values.volume.drivers import VolumeDriver
+from engine.errors import Reason, Rejected
+
+
+def check_name(name: str) -> None:
+    """Raises Rejected(INVALID) in the words of moby's volume service."""
+    if len(name) == 1:
+        words = "volume name is too short, names should be at least two alphanumeric characters"
+        raise Rejected(Reason.INVALID, f"create {name}: {words}")
+    if not RESTRICTED_NAME.fullmatch(name):
+        raise Rejected(
+            Reason.INVALID,
+            f'create {name}: "{name}" includes invalid characters for a local volume name, only '
+            '"[a-zA-Z0-9][a-zA-Z0-9_.-]" are allowed. If you intended to pass a host directory, use absolute path',
+        )
+
+
+def check_driver(
+    name: str, driver: str, options: Mapping[str, str], drivers: Mapping[str, VolumeDriver], *, quotas: bool
+) -> None:
+    """Check a driver's options before anything is recorded (VOL-07). quotas: whether volumes can be limited. Raises
+    Rejected."""
+    found = drivers.get(driver)
+    if found is None:
+        raise Rejected(
+            Reason.NOT_FOUND,
+            f'create {name}: error looking up volume plugin {driver}: plugin "{driver}" not found',
+        )
+    try:
+        found.check(options, quotas)
+    except ValueError as error:
+        raise Rejected(Reason.INVALID, f"create {name}: {error}") from error
+
+
+def mount_options(
+    driver: str, options: Mapping[str, str], drivers: Mapping[str, VolumeDriver]
+) -> Mapping[str, str] | None:
+    """What a volume's options are to the driver local; None where they are its own."""
+    found = drivers.get(driver)
+    return found.local_options(options) if found is not None and found.local_options is not None else None
+
+
+def host_paths(host: HostConfig) -> tuple[str, ...]:
+    """Return the sources of a container's `--mount` and `--device`, among which are its cluster volumes."""
+    return (*(each.source for each in host.mounts or ()), *(each.path_on_host for each in host.devices or ()))

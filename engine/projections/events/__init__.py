@@ -1,0 +1,1 @@
+"""The messages of Docker's `/events`, derived from the log."""

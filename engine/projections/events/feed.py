@@ -1,0 +1,226 @@
+"""The feed of `/events`: all messages since the start of the log, in order, and the new ones as they come.
+
+Owns: the newest messages in memory, older ones in views-events.db, and cursors over both. Does not know: the contents
+of messages (events/messages.py), filters, HTTP.
+
+A reader is a cursor, not a queue: a slow reader reads from the file, so it misses no message and costs no memory. (moby
+drops a subscriber's messages after 100 ms.) `keep` moves messages from memory to the file. Without it, or without a
+store, all messages stay in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sqlite3
+from collections.abc import AsyncIterator
+from typing import Protocol
+
+import msgspec
+import trio
+
+from engine.aggregates.decider import Recorded
+from engine.projections.events.messages import (
+    MESSAGE_MAKERS,
+    MESSAGES_PER_EVENT_MAX,
+    TOLD_KINDS,
+    FeedMessage,
+    Narrator,
+    Subjects,
+)
+from engine.projections.events.store import FeedStore
+
+logger = logging.getLogger("ishmael.events")
+RING_MESSAGES = 1024
+PAGE_MESSAGES = 512
+SPILL_MESSAGES = 16 * RING_MESSAGES
+"""The number of messages that are collected in memory while the log is folded again: about 10 MB."""
+FLUSH_AFTER_S = 0.5
+FLUSH_AGAIN_S = 5.0
+
+
+class Feed(Protocol):
+    """The interface that `/events` uses."""
+
+    def past(self, *, since_ns: int) -> AsyncIterator[FeedMessage]:
+        """Yield messages from a time on, up to the newest one at the time of the call."""
+        ...
+
+    async def next_messages(self, after: int) -> list[FeedMessage]:
+        """Return the next messages after a cursor, in order. Waits until there is at least one. Cancel-safe."""
+        ...
+
+    @property
+    def cursor(self) -> int:
+        """The cursor of the newest message."""
+        ...
+
+    @property
+    def listeners(self) -> int:
+        """The number of readers that wait for the next message."""
+        ...
+
+
+class _Dump(msgspec.Struct, frozen=True, kw_only=True):
+    """stored: the cursor of the last message in the file. unstored: the messages after it."""
+
+    subjects: Subjects
+    cursor: int
+    stored: int
+    unstored: tuple[FeedMessage, ...]
+
+
+class EventsFeed:
+    """The projection. store: opened by the caller; None keeps all messages in memory."""
+
+    name = "events_feed"
+    kinds = TOLD_KINDS
+    chosen = MESSAGE_MAKERS.keys()
+    produced = 0
+    """The number of messages that this process has made."""
+
+    def __init__(self, store: FeedStore | None = None) -> None:
+        self._store = store
+        self._narrator = Narrator()
+        self._recent: list[FeedMessage] = []
+        self._stored = 0
+        self.cursor = 0
+        self.listeners = 0
+        self._moved = trio.lowlevel.ParkingLot()
+        self._limiter = trio.CapacityLimiter(1)
+
+    # -- projection ----------------------------------------------------------------------------------------------------
+
+    def apply(self, recorded: Recorded) -> None:
+        messages = self._narrator.messages_of(recorded)
+        if not messages:
+            self.cursor = recorded.position * MESSAGES_PER_EVENT_MAX
+            return
+        self.cursor = messages[-1].cursor
+        self.produced += len(messages)
+        self._recent += messages
+        if self._moved:
+            self._moved.unpark_all()
+
+    def dump(self) -> object:
+        subjects = self._narrator.subjects
+        copied = Subjects(**{name: dict(getattr(subjects, name)) for name in Subjects.__struct_fields__})
+        unstored = tuple(message for message in self._recent if message.cursor > self._stored)
+        return _Dump(subjects=copied, cursor=self.cursor, stored=self._stored, unstored=unstored)
+
+    def restore(self, dumped: bytes) -> None:
+        dump = msgspec.msgpack.decode(dumped, type=_Dump)
+        if dump.stored and (self._store is None or self._store.head() < dump.stored):
+            raise ValueError("the feed's file has lost messages: fold anew")
+        self._narrator.subjects = dump.subjects
+        self._recent = list(dump.unstored)
+        self._stored, self.cursor = dump.stored, dump.cursor
+
+    def reset(self) -> None:
+        self._narrator = Narrator()
+        self._recent = []
+        self._stored = self.cursor = 0
+        if self._store is not None:
+            self._store.clear()
+
+    # -- readers -------------------------------------------------------------------------------------------------------
+
+    async def past(self, *, since_ns: int) -> AsyncIterator[FeedMessage]:
+        """See Feed. Messages come in the order of the log. Each is compared by its own time, since the host's clock can
+        jump."""
+        end = self.cursor
+        cursor = await self._begin(since_ns)
+        while cursor < end:
+            page = await self._page(cursor)
+            for message in page:
+                if message.cursor <= end and message.time_ns >= since_ns:
+                    yield message
+            if not page:
+                return
+            cursor = page[-1].cursor
+
+    async def next_messages(self, after: int) -> list[FeedMessage]:
+        """See Feed."""
+        while not (page := await self._page(after)):
+            self.listeners += 1
+            try:
+                await self._moved.park()
+            finally:
+                self.listeners -= 1
+        return page
+
+    async def keep(self) -> None:
+        """Move messages to the file until cancelled, and the last ones then. Runs as long as the log is open."""
+        try:
+            while self._store is not None:
+                while not self._recent or self._recent[-1].cursor <= self._stored:
+                    await self._moved.park()
+                await trio.sleep(FLUSH_AFTER_S)  # Messages of a burst are written in one transaction.
+                if not await self._flush():
+                    await trio.sleep(FLUSH_AGAIN_S)
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._flush()
+
+    async def _flush(self) -> bool:
+        """Write to the file. Returns False if that fails (a full disk): the messages stay in memory, and can be rebuilt
+        from the log."""
+        try:
+            await self._move()
+        except sqlite3.Error as error:
+            logger.warning("cannot store messages of /events, they stay in memory: %s", error)
+            return False
+        return True
+
+    async def _move(self) -> None:
+        waiting = self._waiting()
+        if self._store is None or not waiting:
+            return
+        await trio.to_thread.run_sync(self._store.append, waiting, limiter=self._limiter)
+        self._forget_until(waiting[-1].cursor)
+
+    def spill(self) -> None:
+        """See SpillingProjection. If the file cannot be written, the messages stay in memory until `keep` tries
+        again."""
+        if self._store is not None and len(self._recent) >= SPILL_MESSAGES:
+            waiting = self._waiting()
+            with contextlib.suppress(sqlite3.Error):
+                stored = self._store.append_packed(waiting)
+                self._forget_until(waiting[stored - 1].cursor)
+
+    def _waiting(self) -> list[FeedMessage]:
+        return self._recent[_behind(self._recent, self._stored) :]
+
+    def _forget_until(self, stored: int) -> None:
+        self._stored = stored
+        # Only stored messages may leave memory, and the newest ones stay for active readers.
+        surplus = len(self._recent) - RING_MESSAGES
+        if surplus > 0:
+            del self._recent[: min(surplus, _behind(self._recent, self._stored))]
+
+    async def _begin(self, since_ns: int) -> int:
+        """Return a cursor before the first message at or after a time."""
+        first = self.cursor + 1
+        if self._store is not None and self._stored:
+            first = await trio.to_thread.run_sync(self._store.first_since, since_ns, limiter=self._limiter)
+        return min([first, *(message.cursor for message in self._recent if message.time_ns >= since_ns)]) - 1
+
+    async def _page(self, after: int) -> list[FeedMessage]:
+        """Return some messages after a cursor, from the file if memory does not have them."""
+        page: list[FeedMessage] = []
+        if self._store is not None and self._stored > after and not (self._recent and self._recent[0].cursor <= after):
+            page = await trio.to_thread.run_sync(self._store.read, after, PAGE_MESSAGES, limiter=self._limiter)
+        start = _behind(self._recent, after)
+        return page or self._recent[start : start + PAGE_MESSAGES]
+
+
+def _behind(messages: list[FeedMessage], cursor: int) -> int:
+    """Return the index of the first message after a cursor (binary search)."""
+    low, high = 0, len(messages)
+    while low < high:
+        middle = (low + high) // 2
+        if messages[middle].cursor > cursor:
+            high = middle
+        else:
+            low = middle + 1
+    return low

@@ -1,0 +1,1 @@
+"""The read models of a swarm's replicated log."""

@@ -1,0 +1,123 @@
+"""The read models of a cluster's log: the cluster, its nodes, secrets, configs, services, tasks, networks and volumes.
+
+Objects are found as in Docker: by full id, then by name, then by id prefix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+import msgspec
+
+from engine.aggregates.decider import Decider
+from engine.aggregates.network import grants
+from engine.aggregates.network.grants import GrantsState
+from engine.aggregates.swarm import cluster, config, network, node, secret, service
+from engine.aggregates.swarm import volume as cluster_volume
+from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.config import ConfigState
+from engine.aggregates.swarm.network import SwarmNetworkState
+from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.swarm.secret import SecretState
+from engine.aggregates.swarm.service import ServiceState
+from engine.aggregates.swarm.volume import ClusterVolumeState
+from engine.aggregates.values.swarm.cluster import refused
+from engine.errors import Reason, Rejected
+from engine.projections.base import Projection
+from engine.projections.states import States
+from engine.projections.swarm.tasks import TaskIndex
+
+S = TypeVar("S")
+SHORT_ID_MIN = 4
+
+
+class Named(States[S]):
+    """States of objects that have names."""
+
+    def __init__(self, decider: Decider[S], state_type: type[S], name_of: Callable[[Any], str]) -> None:
+        super().__init__(decider, state_type)
+        self.name_of = name_of
+
+    def changed(self, key: str, before: S | None, after: S | None) -> None:
+        self.revision += 1
+
+    def find(self, reference: str, is_shown: Callable[[S], bool] = lambda _: True) -> S:
+        """Raises Rejected NOT_FOUND, or INVALID if several objects have the name or the id prefix."""
+        state = self.get(reference)
+        if state is not None and is_shown(state):
+            return state
+        kind = self._decider.name.removeprefix("swarm_").removeprefix("cluster_")
+        found = [each for each in self if self.name_of(each) == reference and is_shown(each)]
+        # A node chooses its own host name, which must not capture the short id of another.
+        if reference and (not found or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
+            found += [
+                state
+                for key in self.keys()
+                if key.startswith(reference) and (state := self.get(key)) and is_shown(state) and state not in found
+            ]
+        if not found:
+            raise Rejected(Reason.NOT_FOUND, f"{kind} {reference} not found")
+        if len(found) > 1:
+            words = f"{kind} {reference} is ambiguous ({len(found)} matches found)"
+            raise Rejected(Reason.INVALID, words)
+        return found[0]
+
+
+class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
+    clusters: States[ClusterState]
+    nodes: Named[NodeState]
+    secrets: Named[SecretState]
+    configs: Named[ConfigState]
+    services: Named[ServiceState]
+    tasks: TaskIndex
+    networks: Named[SwarmNetworkState]
+    volumes: Named[ClusterVolumeState]
+    grants: States[GrantsState]
+
+    @classmethod
+    def empty(cls) -> ClusterViews:
+        return cls(
+            clusters=States(cluster.DECIDER, ClusterState),
+            nodes=Named(node.DECIDER, NodeState, lambda state: state.name),
+            secrets=Named(secret.DECIDER, SecretState, lambda state: state.name),
+            services=Named(service.DECIDER, ServiceState, lambda state: state.name),
+            grants=States(grants.DECIDER, GrantsState),
+            tasks=TaskIndex(),
+            networks=Named(network.DECIDER, SwarmNetworkState, lambda state: state.name),
+            volumes=Named(cluster_volume.DECIDER, ClusterVolumeState, lambda state: state.name),
+            configs=Named(config.DECIDER, ConfigState, lambda state: state.name),
+        )
+
+    def all(self) -> tuple[Projection, ...]:
+        return (
+            self.clusters,
+            self.nodes,
+            self.secrets,
+            self.configs,
+            self.services,
+            self.tasks,
+            self.networks,
+            self.volumes,
+            self.grants,
+        )
+
+    def check_unreferenced(self, kind: str, object_id: str, name: str) -> None:
+        """Check that no service or volume uses a secret or config. Raises Rejected."""
+        present = (each for each in self.services if each.is_present)
+        users = [each.name for each in present if any(file.id == object_id for file in each.spec.container.references)]
+        if users:
+            words = f"is in use by the following service{'s' if len(users) > 1 else ''}: {', '.join(users)}"
+            raise refused("InvalidArgument", f"{kind} '{name}' {words}")
+        for volume in self.volumes:
+            if any(each.secret == object_id for each in volume.settings.spec.secrets):
+                raise refused("InvalidArgument", f"{kind} '{name}' is in use by the following volume: {volume.name}")
+
+    @property
+    def cluster(self) -> ClusterState | None:
+        """None before the cluster is created."""
+        return _only(self.clusters)
+
+
+def _only(states: Iterable[S]) -> S | None:
+    return next(iter(states), None)

@@ -1,0 +1,1 @@
+"""The consensus algorithm, without I/O: messages and ticks in, `Ready` out."""

@@ -1,0 +1,60 @@
+"""Creates a new cluster from one surviving manager, after the majority is permanently lost (`swarm init
+--force-new-cluster`).
+
+Owns: the remaining members, and events whose commit is uncertain: all of them are kept, because they may include
+acknowledged ones. Does not know: how other managers are informed. The caller records the values of `Fork`, and
+gives the new history a name by which managers of the old one are refused.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from engine.eventlog.codec import EventCodec
+from engine.eventlog.mapper import EventMapper
+from engine.eventlog.upcasters import UPCASTERS
+from engine.eventlog.write.store import LogStore, damage_reported
+from engine.raft.core.messages import Change, ChangeKind, Entry, HardState, PeerID
+from engine.raft.storage import ClusterRecorder
+
+
+class Fork(msgspec.Struct, frozen=True, kw_only=True):
+    """position, seal: the end of the old history. uncertain_from: the first event that was not known to be committed;
+    position + 1 if all were. lost: the removed members."""
+
+    position: int
+    seal: bytes
+    uncertain_from: int
+    lost: tuple[PeerID, ...]
+
+
+def force_new_cluster(directory: Path, me: PeerID) -> Fork:
+    """Make `me`, whose log this is, the only member. The log must not be in use. Blocking. Raises PortError."""
+    with damage_reported():
+        store = LogStore(directory / "events.db", EventMapper(EventCodec((), UPCASTERS)), ClusterRecorder)
+        recorder = store.log_recorder
+        assert isinstance(recorder, ClusterRecorder)
+        try:
+            recorder.open()
+            return _fork(recorder, me)
+        finally:
+            recorder.close()
+            store.close()
+
+
+def _fork(recorder: ClusterRecorder, me: PeerID) -> Fork:
+    uncertain_from = recorder.position + 1
+    for entry in range(recorder.shown + 1, recorder.tail.entry + 1):
+        recorder.show(entry)
+    configuration = recorder.configuration()
+    changes = [Change(ChangeKind.ADD_VOTER, me)] if me not in configuration.voters else []
+    lost = tuple(peer for peer in configuration.members if peer != me)
+    changes += [Change(ChangeKind.REMOVE, peer) for peer in lost]
+    position, seal = recorder.position, recorder.seal
+    term = recorder.hard_state.term + 1
+    first = recorder.tail.entry + 1
+    entries = [Entry(term, index, b"", (change,)) for index, change in enumerate(changes, first)]
+    recorder.write(entries, HardState(term, me, first + len(entries) - 1))
+    return Fork(position=position, seal=seal, uncertain_from=uncertain_from, lost=lost)

@@ -1,1 +1,0 @@
-"""An engine's tasks as a node of a cluster."""

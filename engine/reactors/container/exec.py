@@ -1,0 +1,214 @@
+"""Execs: starting additional processes in running containers, and removing old execs.
+
+If a crash interrupted the start of an exec, recovery reports it as ended with 137: the client that waited for it is
+gone, and running a command twice is worse than not running it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Container, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
+
+import msgspec
+import trio
+
+from engine.aggregates.catalog import EXEC
+from engine.aggregates.container.exec import (
+    KEPT_NS,
+    ExecState,
+    ExecStatus,
+    RemoveExec,
+    ReportExecExited,
+    ReportExecStarted,
+)
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Command, Recorded
+from engine.aggregates.values.ids import ContainerID, ExecID
+from engine.concurrency.bulkhead import run_forever
+from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
+from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
+from engine.errors import PortError, Rejected
+from engine.operations.container.oci_process import Processes
+from engine.operations.context import ReactorContext, follow_log
+
+logger = logging.getLogger("ishmael.execs")
+NAME = "execs"
+SWEEP_INTERVAL_S = KEPT_NS / 1e9
+NOT_EXECUTABLE = 126
+BRIEF_S = 0.005
+"""How long the report of a start waits for the exit, so that both need only one commit: most commands end within
+milliseconds. Only for execs with an attached client, which does not wait for the report."""
+EXPECTED_MAX = 16
+"""The maximal number of prepared starts."""
+
+
+class ExecSecret(msgspec.Struct, frozen=True, kw_only=True):
+    """The encrypted data of an exec (JSON)."""
+
+    cmd: tuple[str, ...]
+    env: tuple[str, ...] = ()
+
+
+def overdue(execs: Iterable[ExecState], containers: Container[ContainerID], now_ns: int) -> list[ExecID]:
+    """Return the execs to remove: those that ended long enough ago, and those that do not run and whose container is
+    removed."""
+    horizon = now_ns - KEPT_NS
+    return [
+        state.exec_id
+        for state in execs
+        if (state.status is ExecStatus.EXITED and state.finished_at <= horizon)
+        or (state.status in (ExecStatus.CREATED, ExecStatus.EXITED) and state.container_id not in containers)
+    ]
+
+
+class _Expected(msgspec.Struct, frozen=True):
+    """A launch that was prepared in advance. It can be used if exec and container have not changed since."""
+
+    state: ExecState
+    container: ContainerState
+    launch: ExecLaunch
+
+
+class _Beginning:
+    """A start in progress, and its exit if it comes before the report."""
+
+    def __init__(self) -> None:
+        self.over = trio.Event()
+        self.exited: Exit | None = None
+
+
+class ExecReactor:
+    """Run inside the root nursery, after reconciliation. `ended` must be called with the exits of execs."""
+
+    def __init__(self, context: ReactorContext, processes: Processes) -> None:
+        self._context = context
+        self._runtime = context.ports.runtime
+        self._processes = processes
+        self._beginning: dict[ExecID, _Beginning] = {}
+        self._expected: dict[ExecID, _Expected] = {}
+
+    def ended(self, exited: Exit) -> None:
+        """Handle the exit of a process. The caller reports it to the log, unless it is reported together with the
+        start."""
+        beginning = self._beginning.get(ExecID(exited.exec_id))
+        if beginning is not None:
+            beginning.exited = exited
+            beginning.over.set()
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Start requested execs from now on, and remove old ones."""
+        async with trio.open_nursery() as nursery:
+            works = KeyedTasks(nursery)
+            run_forever(nursery, "exec sweep", self._sweep_forever)
+            task_status.started()
+            await follow_log(self._context, NAME, after, "exec", handle=partial(self._follow, works))
+
+    def _follow(self, works: KeyedTasks, recorded: Recorded) -> None:
+        state = self._context.application.state(EXEC, recorded.key)
+        if state.status is ExecStatus.STARTING:
+            works.begin(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
+        elif state.status is ExecStatus.CREATED and state.spec.has_output:
+            works.begin(("expect", state.exec_id), partial(self._expect, state.attached()))
+
+    @asynccontextmanager
+    async def prepared(self, state: ExecState) -> AsyncIterator[None]:
+        """Prepare the exec, whose start with an attachment follows inside the block, with this state."""
+        await self._expect(state)
+        try:
+            yield
+        finally:
+            self._expected.pop(state.exec_id, None)
+
+    async def _expect(self, state: ExecState) -> None:
+        """Determine what the start of an exec needs, and let the runtime prepare it. Failures are ignored."""
+        if self._expected_launch(state) is not None:
+            return
+        with contextlib.suppress(PortError, Rejected):  # the start itself reports the error
+            container = self._context.container(state.container_id)
+            launch = await self._launch(state, container)
+            self._expected[state.exec_id] = _Expected(state, container, launch)
+            if len(self._expected) > EXPECTED_MAX:
+                del self._expected[next(iter(self._expected))]
+            self._runtime.prepare_exec(launch)
+
+    def _expected_launch(self, state: ExecState) -> ExecLaunch | None:
+        expected = self._expected.get(state.exec_id)
+        if expected is None:
+            return None
+        same = expected.state == state and expected.container is self._context.container(state.container_id)
+        return expected.launch if same else None
+
+    async def _start(self, state: ExecState, correlation: str) -> None:
+        beginning = self._beginning[state.exec_id] = _Beginning()
+        try:
+            launch = self._expected_launch(state)
+            if launch is None:
+                launch = await self._launch(state, self._context.container(state.container_id))
+            pid = await self._runtime.execute(launch)
+            outcome = await self._begun(state, beginning, pid)
+        except PortError as error:
+            outcome = self._failed(state, error.message, error.exit_code)
+        except Exception as error:
+            # A client waits for the outcome, and repeating could run the command twice, so a bug counts as a failure.
+            logger.exception("exec %s failed unexpectedly", state.exec_id)
+            outcome = self._failed(state, f"internal error: {error!r}", 0)
+        finally:
+            del self._beginning[state.exec_id]
+        await self._context.report_with_retry(NAME, correlation, *outcome)
+
+    async def _begun(self, state: ExecState, beginning: _Beginning, pid: int) -> tuple[Command, ...]:
+        """Return the commands for the start, and for the exit if it follows immediately."""
+        started = ReportExecStarted(exec_id=state.exec_id, at=self._context.clock.now_ns(), pid=pid)
+        if not state.detach:
+            with trio.move_on_after(BRIEF_S):
+                await beginning.over.wait()
+        exited = beginning.exited
+        return (started,) if exited is None else (started, *self._context.exec_exited(exited))
+
+    def _failed(self, state: ExecState, error: str, exit_code: int) -> tuple[Command, ...]:
+        now, code = self._context.clock.now_ns(), exit_code or NOT_EXECUTABLE
+        report = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=code, error=error)
+        return self._context.end_of_exec(report, state.container_id)
+
+    async def _launch(self, state: ExecState, container: ContainerState) -> ExecLaunch:
+        if container.status is not Status.RUNNING:
+            raise PortError("exec", f"container {container.container_id} is not running")
+        assert state.secret is not None, "a created exec has its command line"
+        secret = msgspec.json.decode(self._context.vault.open(state.secret), type=ExecSecret)
+        process = await self._processes.of_exec(container, state.spec, secret.cmd, secret.env)
+        spec = state.spec
+        return ExecLaunch(
+            exec_id=state.exec_id,
+            container_id=state.container_id,
+            container_pid=container.pid,
+            process=process,
+            stdio=Stdio(
+                tty=spec.tty,
+                open_stdin=spec.attach_stdin and not state.detach,
+                stdin_once=True,
+                height=state.height or spec.height,
+                width=state.width or spec.width,
+            ),
+        )
+
+    async def _sweep_forever(self) -> None:
+        while True:
+            ended = {state.exec_id for state in self._context.views.execs if state.status is ExecStatus.EXITED}
+            await trio.sleep(SWEEP_INTERVAL_S)
+            await log_failure(partial(self._sweep, ended), "execs that have ended are not removed")
+
+    async def _sweep(self, ended: Container[ExecID]) -> None:
+        """ended: the execs that had ended at the last sweep. If the clock is set forward, other execs seem old,
+        although no client has queried their exit codes yet."""
+        living = {container.container_id for container in self._context.views.containers}
+        execs = [
+            state
+            for state in self._context.views.execs
+            if state.status is not ExecStatus.EXITED or state.exec_id in ended or state.container_id not in living
+        ]
+        for exec_id in overdue(execs, living, self._context.clock.now_ns()):
+            await self._context.report(NAME, "sweep", RemoveExec(exec_id=exec_id))

@@ -1,0 +1,59 @@
+"""The engine's log messages about exits of containers that were not requested. Pure.
+
+In a restart loop, the first exits are logged, and then only when their number is ten times as large, so that one
+failure does not hide others.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.ids import short
+from engine.drivers.interfaces.runtime import Exit
+
+LOOP_FROM = 5
+"""The number of successive restarts that count as a loop."""
+
+Message = tuple[int, str]
+"""Level and text."""
+
+
+def exit_message(state: ContainerState, exited: Exit) -> Message | None:
+    """state: just before the exit. Return None for a requested or successful exit."""
+    asked = state.stop is not None or state.manually_stopped or state.kill_signal or state.status is Status.REMOVING
+    name = f"container {state.name} ({short(state.container_id)})"
+    if exited.lost:
+        return logging.WARNING, f"{name} ended with the supervisor; its exit code is not known"
+    if asked or exited.exit_code == 0:
+        return None
+    how = f"by signal {exited.signal}" if exited.signal else f"with exit code {exited.exit_code}"
+    if exited.oom_killed:
+        how += " after it ran out of memory"
+    if state.restart_count < LOOP_FROM:
+        serves = state.host.restart_policy.name not in ("", "no") or exited.oom_killed
+        return logging.WARNING if serves else logging.INFO, f"{name} ended unexpectedly {how}"
+    if _is_round(state.restart_count):
+        return logging.WARNING, f"{name} keeps ending {how}: restarted {state.restart_count} times in a row"
+    return None
+
+
+def out_of_memory_message(state: ContainerState, count: int) -> Message | None:
+    """Return the message for a killed process in a container that may continue: for the first one, and then as for
+    restarts."""
+    if count > 1 and not _is_round(count):
+        return None
+    limit = f" of {state.host.memory} bytes" if state.host.memory else ""
+    name = f"container {state.name} ({short(state.container_id)})"
+    return (
+        logging.WARNING,
+        f"{name} reached its memory limit{limit}: the kernel killed a process in it ({count} so far)",
+    )
+
+
+def _is_round(count: int) -> bool:
+    """Whether the number is 5, 50, 500, ..."""
+    while count % 10 == 0 and count:
+        count //= 10
+    return count == LOOP_FROM

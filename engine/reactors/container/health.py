@@ -1,0 +1,310 @@
+"""Health checks (CTR-23): runs probes in running containers, and evaluates their results.
+
+Owns: the schedule of probes, running them, and the resulting status. A probe that changes nothing is not an event: it
+is kept in memory among the last five, for `inspect`. A change of the status or of the failing streak is reported to the
+log, so that the health survives a restart of the engine.
+
+The interval may be a millisecond, so both kinds of reports have a rate limit. Beyond it, the streak is counted in
+memory and reported later, and a change of the status waits, and with it the next probe.
+
+Source: moby daemon/health.go.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.commands import ReportHealth
+from engine.aggregates.container.events import ContainerExited, ContainerStarted
+from engine.aggregates.container.exec import ExecSpec
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Recorded
+from engine.aggregates.values.container.config import HealthConfig
+from engine.aggregates.values.container.health import Health, HealthResult, HealthStatus
+from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.ids import ContainerID
+from engine.concurrency.bulkhead import Bulkhead
+from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
+from engine.errors import PortError
+from engine.gocompat.strconv import duration_text
+from engine.operations.attached_output import run_attached
+from engine.operations.container.oci_process import Processes
+from engine.operations.context import ReactorContext, follow_log
+
+NAME = "health"
+NS = 1_000_000_000
+OUTPUT_BYTES_MAX = 4096
+RESULTS_KEPT = 5
+TIMED_OUT = -1
+KILL_WAIT_S = 10.0
+REPORTS_BURST = 10
+STATUS_REPORT_S, STREAK_REPORT_S = 5.0, 10.0
+"""After a burst, the time between two reports of one run."""
+
+
+class Schedule(msgspec.Struct, frozen=True, kw_only=True):
+    """A health configuration with its defaults, in seconds."""
+
+    interval_s: float
+    timeout_s: float
+    start_period_s: float
+    start_interval_s: float
+    retries: int
+
+
+class _RateLimit:
+    """A token bucket that holds REPORTS_BURST tokens, and gains one in each period."""
+
+    def __init__(self, period_s: float) -> None:
+        self._period_s = period_s
+        self._available_at = trio.current_time() - REPORTS_BURST * period_s
+
+    def try_take(self) -> bool:
+        if trio.current_time() < self._available_at:
+            return False
+        self._spend()
+        return True
+
+    async def take(self) -> None:
+        await trio.sleep_until(self._available_at)
+        self._spend()
+
+    def _spend(self) -> None:
+        full_since = trio.current_time() - (REPORTS_BURST - 1) * self._period_s
+        self._available_at = max(self._available_at, full_since) + self._period_s
+
+
+class _Probing:
+    """What is known of the probes of one run, including what is not in the log."""
+
+    def __init__(self, health: Health) -> None:
+        self.results = deque(health.log, maxlen=RESULTS_KEPT)
+        self._unreported = (health, health.failing_streak)
+        self.status_reports = _RateLimit(STATUS_REPORT_S)
+        self.streak_reports = _RateLimit(STREAK_REPORT_S)
+
+    def defer(self, recorded: Health, failing_streak: int) -> None:
+        """Remember a streak that is not reported. It holds until the recorded health changes."""
+        self._unreported = (recorded, failing_streak)
+
+    def current(self, recorded: Health) -> Health:
+        """Return the recorded health with the newest results and streak."""
+        basis, failing_streak = self._unreported
+        streak = failing_streak if basis == recorded else recorded.failing_streak
+        return replace(recorded, log=tuple(self.results), failing_streak=streak)
+
+
+def schedule(config: HealthConfig) -> Schedule:
+    return Schedule(
+        interval_s=(config.interval or 30 * NS) / NS,
+        timeout_s=(config.timeout or 30 * NS) / NS,
+        start_period_s=config.start_period / NS,
+        start_interval_s=(config.start_interval or 5 * NS) / NS,
+        retries=config.retries or 3,
+    )
+
+
+def _in_start_period(began: float, plan: Schedule) -> bool:
+    """began: the start of the run, on trio's clock."""
+    return trio.current_time() - began < plan.start_period_s
+
+
+def probe_command(state: ContainerState) -> tuple[str, ...]:
+    """Return the command of the probe, or () if the container has no health check."""
+    config = state.config.healthcheck
+    test = config.test or () if config is not None else ()
+    match test:
+        case ("CMD", *words) if words:
+            return tuple(words)
+        case ("CMD-SHELL", line, *_):
+            shell = state.config.shell or ("/bin/sh", "-c")
+            return (*shell, line)
+        case _:
+            return ()
+
+
+def judge(health: Health, result: HealthResult, *, in_start_period: bool, retries: int) -> tuple[HealthStatus, int]:
+    """Return (status, failing streak) after a result. A failure in the start period does not count, and a success ends
+    it."""
+    if result.exit_code == 0:
+        return HealthStatus.HEALTHY, 0
+    if in_start_period and health.status is HealthStatus.STARTING:
+        return HealthStatus.STARTING, health.failing_streak
+    streak = health.failing_streak + 1
+    return (HealthStatus.UNHEALTHY if streak >= retries else health.status), streak
+
+
+class HealthReactor:
+    """Run inside the root nursery. `ended` must be called with the exits of probes (their exec ids begin with
+    PROBE)."""
+
+    def __init__(self, context: ReactorContext, processes: Processes) -> None:
+        self._context = context
+        self._runtime = context.ports.runtime
+        self._streams = context.ports.streams
+        self._processes = processes
+        self.probes = self.failed_probes = 0
+        self.start_observers: list[Callable[[float], None]] = []
+        """Get the seconds that the start of each probe took."""
+        self._codes: dict[str, int] = {}
+        self._waiting: dict[str, trio.Event] = {}
+        self._recent: dict[ContainerID, _Probing] = {}
+
+    def recent(self, state: ContainerState) -> Health:
+        """Return the health of the current run, with the results and the streak that are not in the log."""
+        probing = self._recent.get(state.container_id)
+        return state.health if probing is None else probing.current(state.health)
+
+    def ended(self, exited: Exit) -> None:
+        """Handle the exit of a probe's process."""
+        if (event := self._waiting.get(exited.exec_id)) is not None:
+            self._codes[exited.exec_id] = exited.exit_code
+            event.set()
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            works = KeyedTasks(nursery)
+            for state in self._context.views.containers:
+                with Bulkhead(NAME).contain():
+                    self._watch(works, state)
+            task_status.started()
+
+            def handle(recorded: Recorded) -> None:
+                self._watch(works, self._context.container(recorded.key))
+
+            runs = (ContainerStarted.NAME, ContainerExited.NAME)
+            await follow_log(self._context, NAME, after, *runs, handle=handle)
+
+    def _watch(self, works: KeyedTasks, state: ContainerState) -> None:
+        if not state.alive:
+            self._recent.pop(state.container_id, None)
+        elif probe_command(state):
+            container_id, run = state.container_id, state.run
+
+            def wanted() -> bool:
+                now = self._context.container(container_id)
+                return now.alive and now.run == run
+
+            works.begin((container_id, run), partial(self._follow, container_id, run), wanted)
+
+    async def _follow(self, container_id: ContainerID, run: int) -> None:
+        """Probe one run of a container until it ends."""
+        # The run's age is computed once. Then trio's clock is used, because the host's clock may be changed.
+        age_s = max(0, self._context.clock.now_ns() - self._context.container(container_id).started_at) / NS
+        began = trio.current_time() - age_s
+        probing = _Probing(self._context.container(container_id).health)
+        async with trio.open_nursery() as nursery:
+
+            async def until_over() -> None:
+                await self._context.pump.until(CONTAINER, container_id, lambda now: now.run != run or not now.alive)
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(until_over, name="health end")
+            while True:
+                state = self._context.container(container_id)
+                await trio.sleep(self._pause_s(state, began))
+                state = self._context.container(container_id)
+                if state.status is Status.RUNNING:
+                    await self._probe(state, probing, began)
+
+    def _pause_s(self, state: ContainerState, began: float) -> float:
+        assert state.config.healthcheck is not None, "only containers with a health check are followed"
+        plan = schedule(state.config.healthcheck)
+        young = _in_start_period(began, plan) and state.health.status is HealthStatus.STARTING
+        return plan.start_interval_s if young else plan.interval_s
+
+    async def _probe(self, state: ContainerState, probing: _Probing, began: float) -> None:
+        assert state.config.healthcheck is not None, "only containers with a health check are followed"
+        plan = schedule(state.config.healthcheck)
+        result = await self._run_probe(state, plan.timeout_s)
+        self.probes += 1
+        self.failed_probes += result.exit_code != 0
+        state = self._context.container(state.container_id)
+        health = probing.current(state.health)
+        status, streak = judge(health, result, in_start_period=_in_start_period(began, plan), retries=plan.retries)
+        self._recent[state.container_id] = probing
+        probing.results.append(result)
+        if status is not state.health.status:
+            await probing.status_reports.take()
+        elif streak == state.health.failing_streak or not probing.streak_reports.try_take():
+            probing.defer(state.health, streak)
+            return
+        report = ReportHealth(
+            container_id=state.container_id,
+            run=state.run,
+            at=result.finished_at,
+            status=status,
+            failing_streak=streak,
+            last=await self._encrypted(state.container_id, result),
+        )
+        await self._context.report_with_retry(NAME, f"health:{state.container_id}:{state.run}", report)
+
+    async def _encrypted(self, container_id: ContainerID, result: HealthResult) -> HealthResult:
+        """Return a result that may enter the log. Probes print connection strings and whole pages."""
+        sealed = None
+        if result.output:
+            with suppress(PortError):  # on a full disk, the status matters more than the output
+                sealed = await self._context.vault.seal(CONTAINER.stream(container_id), result.output.encode())
+        return replace(result, output="", encrypted_output=sealed)
+
+    async def _run_probe(self, state: ContainerState, timeout_s: float) -> HealthResult:
+        started_at = self._context.clock.now_ns()
+        exec_id = self._context.entropy.hex_id()
+        output = bytearray()
+        self._waiting[exec_id] = trio.Event()
+        try:
+            with trio.move_on_after(timeout_s) as limit:
+                code = await self._execute(state, exec_id, output)
+            if limit.cancelled_caught:
+                await self._kill(state.container_id, exec_id)
+                code = TIMED_OUT
+                words = f"Health check exceeded timeout ({duration_text(round(timeout_s * NS))})".encode()
+                output[:0] = words + (b": " if output else b"")
+        except PortError as error:
+            code, output[:] = error.exit_code or TIMED_OUT, error.message.encode()
+        finally:
+            self._waiting.pop(exec_id)
+            self._codes.pop(exec_id, None)
+        return HealthResult(
+            started_at=started_at,
+            finished_at=self._context.clock.now_ns(),
+            exit_code=code,
+            output=bytes(output[:OUTPUT_BYTES_MAX]).decode(errors="replace"),
+        )
+
+    async def _execute(self, state: ContainerState, exec_id: str, output: bytearray) -> int:
+        """Run the probe to its end, and write its output to `output`."""
+        process = await self._processes.of_exec(state, ExecSpec(), probe_command(state), ())
+        launch = ExecLaunch(
+            exec_id=exec_id, container_id=state.container_id, container_pid=state.pid, process=process, stdio=Stdio()
+        )
+
+        async def run() -> int:
+            began = trio.current_time()
+            await self._runtime.execute(launch)
+            for observe in self.start_observers:
+                observe(trio.current_time() - began)
+            await self._waiting[exec_id].wait()
+            return self._codes[exec_id]
+
+        async def read(stream: trio.socket.SocketType) -> None:
+            """Read to the end, and keep what fits, so that a full socket never blocks the probe."""
+            while data := await stream.recv(65536):
+                output.extend(data[: max(0, OUTPUT_BYTES_MAX - len(output))])
+
+        return await run_attached(self._streams, state.container_id, run, read, exec_id=exec_id, multiplexed=False)
+
+    async def _kill(self, container_id: ContainerID, exec_id: str) -> None:
+        with trio.CancelScope(shield=True), trio.move_on_after(KILL_WAIT_S):
+            await self._runtime.signal(container_id, SIGKILL, exec_id=exec_id)
+            await self._waiting[exec_id].wait()

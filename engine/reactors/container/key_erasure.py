@@ -1,0 +1,110 @@
+"""Erases the keys of removed containers, volumes and networks, which makes their values in the log unreadable.
+
+Nothing waits for an erasure, and each needs a synced write of the key store, so they are collected for a second. If a
+crash prevents one, the next start finds it: a key without an owner.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import trio
+
+from engine.aggregates.container.events import ContainerRemoved
+from engine.aggregates.decider import Recorded
+from engine.aggregates.network.network import (
+    NetworkCreateFailed,
+    NetworkCreateRequested,
+    NetworkRemoved,
+    NetworkState,
+    NetworkStatus,
+)
+from engine.aggregates.volume import VolumeCreated, VolumeRemoved
+from engine.concurrency.bulkhead import run_forever
+from engine.errors import PortError
+from engine.operations.context import ReactorContext, follow_log
+
+logger = logging.getLogger("ishmael.keys")
+GATHER_S = 1.0
+RETRY_S = 60.0
+
+
+class KeyReactor:
+    """Run inside the root nursery."""
+
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._doomed: set[str] = set()
+        self._more = trio.Event()
+        self._volume_owners: dict[str, str] = {}
+        """The owner of the key of each volume that has one."""
+        self._network_owners: dict[str, str] = {}
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
+        living = {f"container:{state.container_id}" for state in self._context.views.containers}
+        self._volume_owners = {
+            state.name: state.secrets.owner for state in self._context.views.volumes if state.secrets
+        }
+        self._network_owners = {
+            state.network_id: owner for state in self._context.views.networks if (owner := _key_owner(state))
+        }
+        living |= {*self._volume_owners.values(), *self._network_owners.values()}
+        self._doomed |= {owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")} - living
+        if self._doomed:
+            self._more.set()
+        async with trio.open_nursery() as nursery:
+            run_forever(nursery, "key erasures", self._erase_forever)
+            task_status.started()
+            topics = (ContainerRemoved.NAME, VolumeCreated.NAME, VolumeRemoved.NAME)
+            network_topics = (NetworkCreateRequested.NAME, NetworkCreateFailed.NAME, NetworkRemoved.NAME)
+            await follow_log(self._context, "keys", after, *topics, *network_topics, handle=self._handle)
+
+    def _handle(self, recorded: Recorded) -> None:
+        match recorded.event:
+            case ContainerRemoved():
+                self._doom(recorded.stream)
+            case VolumeCreated(secrets=secrets) if secrets is not None:
+                self._volume_owners[recorded.key] = secrets.owner
+            case VolumeRemoved() if recorded.key in self._volume_owners:
+                # At the start, the owners may be newer than the event, and be those of the name's next volume.
+                volume = self._context.views.volumes.get(recorded.key)
+                if (
+                    volume is None
+                    or volume.secrets is None
+                    or volume.secrets.owner != self._volume_owners[recorded.key]
+                ):
+                    self._doom(self._volume_owners.pop(recorded.key))
+            case NetworkCreateRequested(settings=settings) if settings.secrets is not None:
+                self._network_owners[recorded.key] = settings.secrets.owner
+            case NetworkCreateFailed() | NetworkRemoved() if recorded.key in self._network_owners:
+                # As above: a node's copy of a swarm's network can return with the same id.
+                if _key_owner(self._context.views.networks.get(recorded.key)) != self._network_owners[recorded.key]:
+                    self._doom(self._network_owners.pop(recorded.key))
+
+    def _doom(self, owner: str) -> None:
+        self._doomed.add(owner)
+        self._more.set()
+
+    async def _erase_forever(self) -> None:
+        while True:
+            await self._more.wait()
+            await trio.sleep(GATHER_S)
+            self._more = trio.Event()
+            doomed, self._doomed = self._doomed, set()
+            try:
+                await self._context.vault.erase(*doomed)
+            except Exception as error:
+                logger.warning("%d keys could not be erased: %s; again in a minute", len(doomed), error)
+                if not isinstance(error, PortError):
+                    logger.exception("an erasure failed unexpectedly")
+                self._doomed |= doomed
+                self._more.set()
+                await trio.sleep(RETRY_S)
+
+
+def _key_owner(network: NetworkState | None) -> str:
+    """Return the owner of the key that a network still needs, or ""."""
+    if network is None or network.status is NetworkStatus.FAILED or network.settings.secrets is None:
+        return ""
+    return network.settings.secrets.owner

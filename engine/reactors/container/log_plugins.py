@@ -1,0 +1,132 @@
+"""Tells a log plugin when a run of a container begins and ends, and reads logs from it (PLG-09). The copier writes the
+output to its pipe."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.state import ContainerState, with_log_secrets
+from engine.aggregates.values.logging.subject import LogSubject
+from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
+from engine.drivers.interfaces.logs import LogEntry, LogQuery
+from engine.drivers.interfaces.plugins import LOG, Answer, PluginRefused
+from engine.drivers.interfaces.runtime import LogSpec
+from engine.errors import PortError
+from engine.gocompat.rfc3339 import fixed_time_of
+from engine.operations.container.log_spec import log_spec
+from engine.operations.context import ReactorContext
+
+_ZERO_TIME = "0001-01-01T00:00:00Z"
+
+
+class _Abilities(msgspec.Struct, frozen=True, rename="pascal"):
+    read_logs: bool = False
+
+
+class _Capabilities(Answer, frozen=True):
+    cap: _Abilities = _Abilities()
+
+
+class LogPlugins:
+    """`begin` comes before the first start."""
+
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._decoding = trio.CapacityLimiter(1)
+        self._works: KeyedTasks
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        """Take over the runs that an earlier engine has announced."""
+        self._works = KeyedTasks(nursery)
+        for state in self._context.views.containers:
+            if (state.alive or state.starting) and self.has_plugin(state):
+                self._watch(state)
+
+    @asynccontextmanager
+    async def piped(self, state: ContainerState, log: LogSpec) -> AsyncIterator[LogSpec]:
+        """Surround the start of a process, and yield its log with the plugin's pipe, if any. Raises PortError."""
+        if not self.has_plugin(state):
+            yield log
+            return
+        ports = self._context.ports
+        pipe, seen_as = await self._pipe(state)
+        self._watch(state)
+        with ports.plugin_files.opened(pipe):
+            try:
+                request = {"File": seen_as, "Info": _info(log.subject)}
+                await ports.plugins.call(log.driver, "LogDriver.StartLogging", request, Answer)
+            except PortError as error:
+                raise PortError("start", f"failed to initialize logging driver: {error.message}") from error
+            yield replace(log, pipe=pipe)
+
+    async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
+        """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises PortError."""
+        if self.has_plugin(state):
+            plugins, name = self._context.ports.plugins, state.host.log_config.type
+            with suppress(PluginRefused):
+                if (await plugins.call(name, "LogDriver.Capabilities", {}, _Capabilities)).cap.read_logs:
+                    return self._batches(state, query)
+        return None
+
+    async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
+        context, decode = self._context, self._context.ports.logs.plugin_decoder()
+        log = log_spec(with_log_secrets(state, context.vault.open), env=context.env(state), folder="", hostname="")
+        since, until = (fixed_time_of(each) if each else _ZERO_TIME for each in (query.since_ns, query.until_ns))
+        config = {"Since": since, "Until": until, "Tail": query.tail, "Follow": query.follow and state.alive}
+        request, wanted = (
+            {"Info": _info(log.subject), "Config": config},
+            {"stdout": query.stdout, "stderr": query.stderr},
+        )
+        async with aclosing(context.ports.plugins.stream(log.driver, "LogDriver.ReadLogs", request)) as parts:
+            async for part in parts:
+                entries = await trio.to_thread.run_sync(decode, part, limiter=self._decoding)
+                timely = [each for each in entries if not query.until_ns or each.time <= until]
+                yield [each for each in timely if each.time >= since and wanted.get(each.stream)]
+                if len(timely) < len(entries):
+                    return
+
+    def has_plugin(self, state: ContainerState) -> bool:
+        return state.host.log_config.type not in ("", "none", *self._context.host_profile.rules.log_drivers)
+
+    async def _pipe(self, state: ContainerState) -> tuple[str, str]:
+        plugin = await self._context.ports.plugins.find(state.host.log_config.type, LOG, patient=True)
+        return self._context.ports.plugin_files.pipe(plugin, f"{state.container_id}-{state.run}")
+
+    def _watch(self, state: ContainerState) -> None:
+        def is_over(now: ContainerState) -> bool:
+            return now.run != state.run or not (now.alive or now.starting)
+
+        async def watch() -> None:
+            await self._context.pump.until(CONTAINER, state.container_id, is_over)
+            await log_failure(partial(self._stop, state), f"the log plugin of {state.name}")
+
+        self._works.begin((state.container_id, state.run), watch)
+
+    async def _stop(self, state: ContainerState) -> None:
+        ports, (pipe, seen_as) = self._context.ports, await self._pipe(state)
+        if await ports.plugin_files.remove_pipe(pipe):
+            await ports.plugins.call(state.host.log_config.type, "LogDriver.StopLogging", {"File": seen_as}, Answer)
+
+
+def _info(subject: LogSubject) -> dict[str, object]:
+    """Source: moby daemon/logger/loginfo.go."""
+    return {
+        "Config": subject.config,
+        "ContainerID": subject.container_id,
+        "ContainerName": f"/{subject.name}",
+        "ContainerEntrypoint": subject.path,
+        "ContainerArgs": subject.args,
+        "ContainerImageID": subject.image_id,
+        "ContainerImageName": subject.image_name,
+        "ContainerCreated": subject.created_at,
+        "ContainerEnv": subject.env,
+        "ContainerLabels": subject.labels,
+        "DaemonName": "docker",
+    }

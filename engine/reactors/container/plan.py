@@ -1,0 +1,125 @@
+"""Computes the effects that a container's state requires. Pure.
+
+The plan depends on the state, not on the event that led to it. The same function therefore serves a running engine
+(after every event of the container) and a starting one (for every container). Effects contain the key of their intent;
+the reactor runs each key at most once at a time.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.ids import ContainerID
+
+
+class Effect(msgspec.Struct, frozen=True, kw_only=True):
+    """A required change. Equal effects are the same effect."""
+
+    container_id: ContainerID
+
+
+class Fill(Effect, frozen=True, kw_only=True):
+    """Fill the volumes of a new container from its image."""
+
+
+class Start(Effect, frozen=True, kw_only=True):
+    run: int
+
+
+class End(Effect, frozen=True, kw_only=True):
+    """Send the signal now, and SIGKILL at the deadline (ns; 0: never)."""
+
+    run: int
+    signal: int
+    deadline: int
+
+
+class Kill(Effect, frozen=True, kw_only=True):
+    """Send a signal that should end the process, and repeat SIGKILL if it does not."""
+
+    run: int
+    signal: int
+
+
+class Freeze(Effect, frozen=True, kw_only=True):
+    run: int
+
+
+class Thaw(Effect, frozen=True, kw_only=True):
+    run: int
+
+
+class Update(Effect, frozen=True, kw_only=True):
+    """Apply the limits of the update with this number."""
+
+    run: int
+    number: int
+
+
+class Save(Effect, frozen=True, kw_only=True):
+    """Make a checkpoint. It needs an outcome also if the container has ended."""
+
+    run: int
+    checkpoint: Checkpoint
+    exits: bool
+
+
+class JoinNetwork(Effect, frozen=True, kw_only=True):
+    """The request itself stays in the state, because effects are keys and must be hashable."""
+
+    run: int
+    network_id: str
+
+
+class LeaveNetwork(Effect, frozen=True, kw_only=True):
+    run: int
+    network_id: str
+
+
+class Remove(Effect, frozen=True, kw_only=True):
+    """Delete the remains of a stopped container."""
+
+
+class StartAgain(Effect, frozen=True, kw_only=True):
+    """A start by the restart policy, due at a time (ns)."""
+
+    run: int
+    due_at: int
+
+
+def plan(state: ContainerState) -> tuple[Effect, ...]:
+    """Return all effects for which the state waits. Every state has a plan; most plans are empty."""
+    of = state.container_id
+    effects: list[Effect] = []
+    if state.filling:
+        effects.append(Fill(container_id=of))
+    if state.starting:
+        effects.append(Start(container_id=of, run=state.run))
+    if state.status is Status.RESTARTING and state.restart_due_at:
+        effects.append(StartAgain(container_id=of, run=state.run, due_at=state.restart_due_at))
+    if pending := state.checkpointing:
+        effects.append(Save(container_id=of, run=pending.run, checkpoint=pending.checkpoint, exits=pending.exits))
+    elif state.status is Status.REMOVING and not state.alive:
+        effects.append(Remove(container_id=of))
+    if not state.alive:
+        return tuple(effects)
+    if state.kill_signal:
+        effects.append(Kill(container_id=of, run=state.run, signal=state.kill_signal))
+    if state.stop is not None:
+        effects.append(End(container_id=of, run=state.run, signal=state.stop.signal, deadline=state.stop.deadline))
+    if state.status is Status.PAUSING:
+        effects.append(Freeze(container_id=of, run=state.run))
+    if state.status is Status.UNPAUSING:
+        effects.append(Thaw(container_id=of, run=state.run))
+    if state.updating is not None and state.status is not Status.REMOVING:
+        effects.append(Update(container_id=of, run=state.run, number=state.updates))
+    effects.extend(
+        JoinNetwork(container_id=of, run=state.run, network_id=request.network_id) for request in state.connecting
+    )
+    effects.extend(
+        LeaveNetwork(container_id=of, run=state.run, network_id=network_id) for network_id in state.disconnecting
+    )
+    return tuple(effects)

@@ -1,0 +1,83 @@
+"""Keeps the published ports of a running container on the endpoint that has its default route.
+
+Replies leave by that route, so a host with strict reverse-path filtering would drop those of another endpoint. A move
+is a part of a connect or disconnect, and is repeated with it after a crash. Source: moby libnetwork/endpoint.go.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import PORTS
+from engine.aggregates.container.commands import ReportPortsMoved
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Command
+from engine.aggregates.network.ports import STREAM_KEY
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.concurrency.keyed_tasks import retry_until_done
+from engine.drivers.interfaces.network import Join
+from engine.operations.container.networking.joins import joins_of
+from engine.operations.context import ReactorContext
+from engine.planning.transactions import ports_on
+
+NAME = "lifecycle"
+
+
+def may_publish(state: ContainerState) -> bool:
+    return bool(state.host.port_bindings or state.host.publish_all_ports)
+
+
+class PortMover:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._sandboxes = context.ports.sandboxes
+
+    async def follow(self, state: ContainerState, planned: Sequence[Join], correlation: str) -> tuple[Command, ...]:
+        """Move the ports to the gateway among the planned joins. The caller has the container's turn, and commits the
+        returned reports with its outcome. Raises PortError and Rejected."""
+        key, networks = state.container_id, self._context.views.networks
+        new = next((join for join in planned if join.default_route), None)
+        if new is None or not may_publish(state):
+            return ()
+        before = joins_of(state, networks)
+        is_there = any(join.ports for join in before if join.endpoint == new.endpoint)
+        network = networks.find(new.network.network_id)
+        if is_there or not network.settings.driver_record.publishes_ports:
+            return ()
+        unpublished = ReportPortsMoved(container_id=key, run=state.run)
+        os.close(await self._sandboxes.enter(key, state.pid))  # It still runs, so its exit will wait for the turn.
+        for join in before:
+            await self._withdraw(state, join)
+        after: tuple[Join, ...] = ()
+        try:
+            if reserve := ports_on(state, network, self._held(state), self._context.host_profile.ephemeral):
+                await self._context.report(NAME, correlation, unpublished, *reserve)
+            ports = self._held(state)
+            others = (replace(join, other_ports=ports) for join in planned if join is not new)
+            after = (*others, replace(new, ports=ports, endpoint_name=state.name))
+            for join in after:
+                await self._sandboxes.publish(key, join)
+        except Exception:
+            await self._context.report_with_retry(NAME, correlation, unpublished)
+            for join in after[:-1]:
+                await self._withdraw(state, join)
+            raise
+        return (replace(unpublished, carrier=new.endpoint.endpoint_id, ports=ports),)
+
+    async def abandon(self, state: ContainerState, leaving: Sequence[Join]) -> None:
+        """Close the ports at the other endpoints, if the one that carries them leaves. It may get no successor."""
+        if any(join.ports for join in leaving):
+            for join in joins_of(state, self._context.views.networks):
+                if join.other_ports:
+                    await self._withdraw(state, join)
+
+    async def _withdraw(self, state: ContainerState, join: Join) -> None:
+        withdraw = partial(self._sandboxes.withdraw, state.container_id, join)
+        await retry_until_done(withdraw, f"cannot withdraw the ports of {state.name}")
+
+    def _held(self, state: ContainerState) -> tuple[PublishedPort, ...]:
+        return self._context.application.state(PORTS, STREAM_KEY).held.get(state.container_id, ())

@@ -1,0 +1,54 @@
+"""Removes a container: its read-write layer, its files, its anonymous volumes, its name."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from engine.aggregates.catalog import VOLUME
+from engine.aggregates.container.exec import RemoveExec
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.volume import ReleaseVolume, RemoveVolume, VolumeStatus
+from engine.errors import Rejected
+from engine.operations.context import ReactorContext
+from engine.planning import transactions
+from engine.reactors.container import plan as effects
+from engine.reactors.container.removal_delay import RemovalDelay
+
+NAME = "lifecycle"
+
+
+class Removes:
+    def __init__(self, context: ReactorContext, delay: RemovalDelay) -> None:
+        self._context = context
+        self._delay = delay
+        self._rootfs = context.ports.rootfs
+        self._folders = context.ports.folders
+
+    async def remove(self, effect: effects.Remove, correlation: str) -> None:
+        """First execute the effects (each is an idempotent rename), then report the outcome and release everything that
+        the container held."""
+        await self._delay.wait(self._context.container(effect.container_id))
+        state = self._context.container(effect.container_id)
+        await self._rootfs.discard_rootfs(effect.container_id)
+        await self._folders.discard(effect.container_id)
+        if state.remove_volumes:
+            await self._remove_volumes(state, correlation)
+        execs = [RemoveExec(exec_id=exec_.exec_id) for exec_ in self._context.views.execs.of(effect.container_id)]
+        outcome = transactions.removed(state, self._context.clock.now_ns(), self._context.views.networks.lookup)
+        await self._context.report(NAME, correlation, *outcome, *execs)
+        self._delay.forget(effect.container_id)
+
+    async def _remove_volumes(self, state: ContainerState, correlation: str) -> None:
+        """Remove anonymous volumes that no other container uses. This happens before the outcome, because clients
+        expect that the volumes of a removed container are gone, too. After a crash in between, the removal starts again
+        and finds the remaining volumes."""
+        volumes = [self._context.views.volumes.get(name) for name in transactions.volume_names(state.mounts)]
+        mine = frozenset({state.container_id})
+        ending = [volume.name for volume in volumes if volume and volume.anonymous and volume.references <= mine]
+        for name in ending:
+            release = ReleaseVolume(name=name, container_id=state.container_id)
+            with suppress(Rejected):  # another container uses it now, or it is already being removed
+                remove = RemoveVolume(name=name, at=self._context.clock.now_ns())
+                await self._context.report(NAME, correlation, release, remove)
+        for name in ending:
+            await self._context.pump.until(VOLUME, name, lambda now: now.status is not VolumeStatus.REMOVING)

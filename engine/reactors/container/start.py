@@ -1,0 +1,370 @@
+"""Starts containers: from an intent in the log to a running process, or to a failure that leaves nothing.
+
+The order of effects is storage and volumes, network namespace, files in /etc, process. If a step fails, the container
+leaves its networks, and then the failure is reported, which releases its addresses and ports. The root file system and
+volumes remain, because the next start uses them again. The process is the last effect: when it runs, only its exit
+undoes the rest. The runtime may begin the process while the networks are joined, but runs its program only afterwards.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+import shlex
+import socket
+from collections.abc import Iterable
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER, PORTS
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.lifecycle import STARTABLE, Status
+from engine.aggregates.container.mount_rules import is_propagation_requested
+from engine.aggregates.container.reports import UNEXECUTABLE
+from engine.aggregates.container.restart import wait_ns
+from engine.aggregates.container.shared_namespaces import Kind, dependencies, donors
+from engine.aggregates.container.state import ContainerState, with_log_secrets
+from engine.aggregates.decider import Command
+from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.sysctls import dotted
+from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.concurrency.keyed_tasks import retry_until_done
+from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
+from engine.drivers.interfaces.network import Join
+from engine.drivers.interfaces.runtime import Launch, RootFilesystem, Stdio
+from engine.errors import PortError, Reason, Rejected
+from engine.operations.container.log_spec import log_spec
+from engine.operations.container.networking.joins import needs_gateway, started
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.container.oci_process import Processes, Sandboxing
+from engine.operations.context import ReactorContext
+from engine.planning import transactions
+from engine.reactors.container import plan as effects
+from engine.reactors.container.log_plugins import LogPlugins
+
+logger = logging.getLogger("ishmael.lifecycle")
+NAME = "lifecycle"
+PORT_ATTEMPTS = 5
+TOGETHER_NS = 1_000_000_000
+NETWORK_SYSCTL = "net."
+
+
+class Starts:
+    def __init__(self, context: ReactorContext, network: ContainerNetwork, processes: Processes) -> None:
+        self._context = context
+        self._runtime = context.ports.runtime
+        self._rootfs = context.ports.rootfs
+        self._volumes = context.ports.volumes
+        self._paths = context.ports.host_paths
+        self._network = network
+        self._processes = processes
+        self.log_plugins = LogPlugins(context)
+        self._ephemeral = context.host_profile.ephemeral
+        self.configure(context.config)
+
+    def configure(self, config: DaemonConfig) -> None:
+        """Use the foreign runtimes of this configuration for starts from now on."""
+        self._runtimes = dict.fromkeys(BUILT_IN_RUNTIMES, "native") | {
+            name: shlex.join((runtime.path, *runtime.runtime_args)) for name, runtime in config.runtimes.items()
+        }
+        """By name: path and arguments, quoted for a shell."""
+
+    async def start(self, effect: effects.Start, correlation: str) -> None:
+        """Execute one start, and report its outcome. Never raises: a client waits for the outcome, so a bug counts as a
+        failure."""
+        state = self._context.container(effect.container_id)
+        outcome: tuple[Command, ...]
+        try:
+            pid, endpoints, ports = await self._perform_on_free_ports(state, correlation)
+        except (PortError, Rejected) as error:
+            if await self._has_already_run(state, error):
+                # The process was started and has ended: the start succeeded, and the exit is reported separately.
+                outcome = (self._started(state, 0, *self._held(state)),)
+            else:
+                port_program = await self._port_program(state, error)
+                outcome = self._failed(state, error.message, getattr(error, "exit_code", 0), port_program)
+        except Exception as error:
+            logger.exception("the start of %s failed unexpectedly", state.container_id)
+            outcome = self._failed(state, f"internal error: {error!r}", 0)
+        else:
+            outcome = (self._started(state, pid, endpoints, ports),)
+        await self._context.report_with_retry(NAME, correlation, *outcome)
+
+    def _started(
+        self, state: ContainerState, pid: int, endpoints: tuple[Endpoint, ...], ports: tuple[PublishedPort, ...]
+    ) -> Command:
+        now = self._context.clock.now_ns()
+        return started(self._with_networks(state), endpoints, ports, self._context.views.networks, pid=pid, at=now)
+
+    def _failed(self, state: ContainerState, error: str, exit_code: int, port_program: str = "") -> tuple[Command, ...]:
+        """Return the failure, and the release of everything that the start held."""
+        report = c.ReportStartFailed(
+            container_id=state.container_id,
+            run=state.run,
+            at=self._context.clock.now_ns(),
+            error=error,
+            exit_code=exit_code or UNEXECUTABLE,
+            port_program=port_program,
+        )
+        return (report, *transactions.release(self._with_networks(state), self._context.views.networks.lookup))
+
+    async def _port_program(self, state: ContainerState, error: PortError | Rejected) -> str:
+        """Return the program whose port made a start fail, or "". Docker's message does not name it."""
+        if isinstance(error, PortError) and error.errno == errno.EADDRINUSE:
+            for port in self._held(state)[1]:
+                if f":{port.host_port}:" in error.message and f"/{port.protocol}:" in error.message:
+                    return await self._context.ports.process_table.port_program(port.host_port, port.protocol)
+        return ""
+
+    async def _has_already_run(self, state: ContainerState, error: PortError | Rejected) -> bool:
+        """Whether the process of a failed start has run and ended. If the supervisor was lost during a start, it may
+        have started the process. If the exit is known, the start was successful, and must not be repeated. A process
+        that still lives has no parent and is killed."""
+        if not (isinstance(error, PortError) and error.retriable):
+            return False
+        inventory = await retry_until_done(self._runtime.list, f"the outcome of the start of {state.name} is unknown")
+        run = (state.container_id, state.run, "")
+        if any((exit_.container_id, exit_.run, exit_.exec_id) == run for exit_ in inventory.exits):
+            return True
+        with contextlib.suppress(PortError):
+            await self._runtime.forget(state.container_id, state.run)
+        return False
+
+    async def start_again(self, effect: effects.StartAgain) -> None:
+        """Wait until the start is due, and then request it, unless the state has changed in the meantime."""
+        delay_ms = self._context.container(effect.container_id).restart_delay_ms
+        # With trio's clock, because the host's clock may be changed in the meantime. Rounded up, as it is a float.
+        await trio.sleep((wait_ns(effect.due_at, delay_ms, self._context.clock.now_ns()) + 1) / 1e9)
+        await self._dependencies_begun(self._context.container(effect.container_id))
+        state = self._context.container(effect.container_id)
+        if state.status is Status.RESTARTING and state.run == effect.run:
+            await self._request_start(state)
+
+    async def start_at_boot(self, container_id: ContainerID) -> None:
+        """Start a stopped container whose policy requires it after a start of the engine (SYS-10). The containers on
+        which it depends must have been started before."""
+        await self._dependencies_begun(self._context.container(container_id))
+        state = self._context.container(container_id)
+        if state.status is Status.EXITED:
+            await self._request_start(state)
+
+    async def _dependencies_begun(self, state: ContainerState) -> None:
+        """Wait for the containers on which this one depends, if they are starting: containers that ended together (with
+        the host) start together. If one is due later, the start does not wait for it and fails, as in Docker."""
+        await self.until_begun(dependencies(state))
+
+    async def until_begun(self, containers: Iterable[ContainerID]) -> None:
+        """Wait for the outcome of their starts that are in progress or due within a second."""
+        now_ns = self._context.clock.now_ns()
+
+        def begun(now: ContainerState) -> bool:
+            soon = wait_ns(now.restart_due_at, now.restart_delay_ms, now_ns) <= TOGETHER_NS
+            return not now.starting and not (now.status is Status.RESTARTING and soon)
+
+        for needed in containers:
+            await self._context.pump.until(CONTAINER, needed, begun)
+
+    async def _request_start(self, state: ContainerState) -> None:
+        state = self._context.newest(state.container_id)
+        intent = c.StartContainer(container_id=state.container_id, at=self._context.clock.now_ns())
+        try:
+            commands = transactions.start(
+                state,
+                intent,
+                find_network=self._context.views.networks.lookup,
+                endpoint_ids=self._context.entropy.hex_id,
+                seed=self._context.entropy.token,
+                ephemeral=self._ephemeral,
+            )
+            await self._context.report("restart", f"restart:{state.container_id}:{state.run}", *commands)
+        except Rejected as error:
+            if self._context.newest(state.container_id).status not in STARTABLE:
+                return  # another request has started it in the meantime, or removes it
+            logger.warning("container %s could not be restarted: %s", state.container_id, error.message)
+            await self._report_refused(state, error)
+
+    async def _report_refused(self, state: ContainerState, error: Rejected) -> None:
+        """Report a restart that cannot begin (its network is missing) as a failed start."""
+        correlation = f"restart:{state.container_id}:{state.run}"
+        now = self._context.clock.now_ns()
+        await self._context.report(
+            "restart",
+            correlation,
+            c.StartContainer(container_id=state.container_id, at=now),
+            c.ReportStartFailed(
+                container_id=state.container_id, run=state.run + 1, at=now, error=error.message, exit_code=UNEXECUTABLE
+            ),
+        )
+
+    async def _perform_on_free_ports(
+        self, state: ContainerState, correlation: str
+    ) -> tuple[int, tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
+        """Like `_perform`, but another program may use an ephemeral port that the log has as free. Then other ports are
+        tried."""
+        avoid = self._ephemeral.avoid
+        for _ in range(PORT_ATTEMPTS - 1):
+            try:
+                return await self._perform(state, correlation)
+            except PortError as error:
+                avoid |= {port.host_port for port in self._held(state)[1]}
+                others = transactions.other_ports(
+                    self._with_networks(state),
+                    replace(self._ephemeral, avoid=avoid),
+                    self._context.views.networks.lookup,
+                )
+                if error.errno != errno.EADDRINUSE or not others:
+                    raise
+                await self._context.report(NAME, correlation, *others)
+        return await self._perform(state, correlation)
+
+    async def _perform(
+        self, state: ContainerState, correlation: str
+    ) -> tuple[int, tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
+        try:
+            pid = await self._launch(state, correlation)
+        except Exception:
+            # This happens before the failure is reported, because the report releases the addresses and ports. An
+            # earlier attempt that a crash interrupted may have made more changes than this one.
+            await retry_until_done(partial(self._undo, state), f"cannot release the network of {state.name}")
+            raise
+        except BaseException:
+            with trio.CancelScope(shield=True), contextlib.suppress(PortError):
+                await self._undo(state)
+            raise
+        self._network.names.watch(state.container_id, pid)
+        return pid, *self._held(state)
+
+    async def _launch(self, state: ContainerState, correlation: str) -> int:
+        """Start the process with everything that it needs. Return its pid."""
+        runtime = self._runtimes.get(state.runtime)
+        if runtime is None:  # It may have been a sandbox, such as gVisor, so no other takes its place.
+            raise Rejected(Reason.INVALID, f"unknown or invalid runtime name: {state.runtime}")
+        endpoints, ports = self._held(state)
+        planned = self._network.planned(state, endpoints, ports)
+        self._network.legacy_links.check(state, endpoints)
+        rootfs = await self._rootfs.prepare(
+            state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
+        )
+        mounts = await self._sources(state, rootfs)
+        namespace_owners = self._processes.namespace_owners(state)  # before any of their pids is used
+        sandboxing = await self._open(state, joined=bool(planned))
+        try:
+            plugged = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
+            if plugged:
+                await self._attach(state, sandboxing.netns_fd, correlation)
+                endpoints, planned = self._held(state)[0], self._planned(state)
+            connect = partial(self._connect, state, sandboxing.netns_fd, endpoints, planned)
+            # Plugins may be slow, and must not hear of a run twice. The pids of donors in a spec must be fresh.
+            overlaps = bool(planned) and not (plugged or self.log_plugins.has_plugin(state) or donors(state.host))
+            if not overlaps:
+                await connect()
+            files = await self._network.etc.write(state, endpoints)
+            spec = await self._processes.of_container(state, rootfs, mounts, files, sandboxing)
+            launch = Launch(
+                container_id=state.container_id,
+                run=state.run,
+                spec=spec,
+                rootfs=rootfs,
+                stdio=_stdio(state),
+                log=log_spec(
+                    with_log_secrets(state, self._context.vault.open),
+                    env=self._processes.env(state),
+                    folder=self._network.etc.folder(state),
+                    hostname=socket.gethostname(),
+                ),
+                runtime=runtime,
+                netns_fd=sandboxing.netns_fd,
+                namespace_owners=namespace_owners,
+                checkpoint=state.restored_from
+                and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
+            )
+            async with self.log_plugins.piped(state, launch.log) as log:
+                return await self._runtime.start(replace(launch, log=log), connect if overlaps else None)
+        finally:
+            # From here on, only the process holds the namespace.
+            if sandboxing.netns_fd >= 0:
+                os.close(sandboxing.netns_fd)
+
+    async def _connect(
+        self, state: ContainerState, netns_fd: int, endpoints: tuple[Endpoint, ...], planned: tuple[Join, ...]
+    ) -> None:
+        if netns_fd >= 0:
+            await self._network.connect(state, netns_fd, endpoints, planned)
+        await self._network.legacy_links.update_linking_containers(state)
+
+    async def _attach(self, state: ContainerState, netns_fd: int, correlation: str) -> None:
+        """Have plugins complete the endpoints that the intent allocated."""
+        for endpoint in filter(self._network.has_plugins, self._held(state)[0]):
+            await self._network.plugged.attach(state, endpoint, netns_fd, correlation)
+        if needs_gateway(self._planned(state)):
+            await self._network.plugged.add_gateway(state, correlation)
+
+    async def _undo(self, state: ContainerState) -> None:
+        """The namespace itself disappears with its last descriptor."""
+        await self._network.disconnect(state.container_id, self._planned(state), sandbox_gone=True)
+
+    def _with_networks(self, state: ContainerState) -> ContainerState:
+        """A start works with the state of its intent. Only the networks may grow meanwhile, by `_attach`."""
+        return replace(state, networks=self._context.container(state.container_id).networks)
+
+    def _planned(self, state: ContainerState) -> tuple[Join, ...]:
+        return self._network.planned(self._with_networks(state), *self._held(state))
+
+    def _held(self, state: ContainerState) -> tuple[tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
+        """Return what the intent's transaction allocated, in the order of the container's networks."""
+        found: list[Endpoint] = []
+        for attachment in self._with_networks(state).networks:
+            network = self._context.views.networks.lookup(attachment.network_id or attachment.name)
+            endpoint = network.endpoints.get(state.container_id) if network is not None else None
+            if endpoint is not None:
+                found.append(endpoint)
+        ports = self._context.application.state(PORTS, "host").held.get(state.container_id, ())
+        return tuple(found), ports
+
+    async def _sources(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[MountPoint, ...]:
+        """Prepare every mount's source: mount volumes, and create missing bind sources."""
+        for point in state.mounts:
+            if point.type == "volume":
+                name = VolumeName(point.name)
+                volume = self._context.views.volumes.get(name)
+                options = volume.opened(self._context.vault.open).local_options if volume is not None else {}
+                await self._volumes.mount(name, options)
+            elif point.type == "bind":
+                await self._paths.ensure(point.source, create=point.create_source)
+                if is_propagation_requested(point, state.host):
+                    await self._paths.check_propagation(point.source, point.propagation)
+        return tuple(replace(point, lowers=self._rootfs.lowers(point.layers)) for point in state.mounts)
+
+    async def _open(self, state: ContainerState, *, joined: bool) -> Sandboxing:
+        """Return the network namespace: a new one, another container's, or the host's."""
+        mode = state.host.network_mode
+        if mode == "host":
+            return Sandboxing(netns_fd=-1, host=True)
+        donor = self._processes.donor(state, Kind.NETWORK)
+        if donor is not None:
+            return Sandboxing(netns_fd=-1, path=f"/proc/{donor.pid}/ns/net")
+        wanted = {dotted(name): value for name, value in (state.host.sysctls or {}).items()}
+        sysctls = {name: value for name, value in wanted.items() if name.startswith(NETWORK_SYSCTL)}
+        remapped = self._processes.is_remapped(state)
+        owner = (self._processes.donor(state, Kind.IPC) or self._processes.donor(state, Kind.PID)) if remapped else None
+        opened = await self._network.sandboxes.open(
+            state.container_id, sysctls, joined=joined, remapped=remapped, beside=owner.pid if owner else 0
+        )
+        return Sandboxing(netns_fd=opened)
+
+
+def _stdio(state: ContainerState) -> Stdio:
+    height, width = state.host.console_size or (0, 0)
+    return Stdio(
+        tty=state.config.tty,
+        open_stdin=state.config.open_stdin,
+        stdin_once=state.config.stdin_once,
+        height=height,
+        width=width,
+    )

@@ -1,0 +1,221 @@
+"""Ends containers: signals, deadlines, and reports of exits.
+
+Owns: stop and kill, and recording the exits from the supervisor's journal in the log. The supervisor deletes an exit
+only after it is in the log, so no crash can lose one.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from engine.aggregates.catalog import CONTAINER, EXEC
+from engine.aggregates.container import commands as c
+from engine.aggregates.container import events as e
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.shared_namespaces import Kind, donors
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Recorded
+from engine.aggregates.system.daemon import ReportSupervisorLost
+from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.ids import ContainerID, ExecID
+from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.drivers.interfaces.runtime import Exit, OutOfMemory
+from engine.operations.container.networking.joins import joins_of
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.context import ReactorContext
+from engine.planning import transactions
+from engine.reactors.container import plan as effects
+from engine.reactors.container.exit_messages import Message, exit_message, out_of_memory_message
+from engine.reactors.container.pause import Freezes
+from engine.reactors.container.port_mover import may_publish
+
+logger = logging.getLogger("ishmael.containers")
+NAME = "lifecycle"
+DRAIN_S = 2.0
+"""How long an exit waits for the last output, because a grandchild may keep the pipe open. Source: moby monitor.go."""
+KILL_AGAIN_S = 10.0
+"""The time after which SIGKILL is sent again. Source: moby kill.go."""
+
+
+class Ends:
+    def __init__(
+        self,
+        context: ReactorContext,
+        network: ContainerNetwork,
+        freezes: Freezes,
+        exec_ended: Callable[[Exit], None],
+        handle_step_exit: Callable[[Exit], bool] = lambda _: False,
+    ) -> None:
+        """handle_step_exit: handles the exit of a build step's process, which belongs to no container.
+        Returns whether it was one."""
+        self._context = context
+        self._runtime = context.ports.runtime
+        self._streams = context.ports.streams
+        self._network = network
+        self._freezes = freezes
+        self._exec_ended = exec_ended
+        self._handle_step_exit = handle_step_exit
+
+    async def signal_once(self, recorded: Recorded) -> None:
+        """Send a signal that does not end the container (`docker kill -s HUP`)."""
+        event = recorded.event
+        assert isinstance(event, e.ContainerKillRequested)
+        await self._runtime.signal(recorded.key, event.signal)
+
+    async def end(self, effect: effects.End) -> None:
+        """Send the signal, wait, and then kill. A later stop with an earlier deadline is another effect, and applies
+        because it is due first. As in moby, the kill is a separate event and effect. If the container is already being
+        killed, nothing happens."""
+        state = self._context.container(effect.container_id)
+        if state.kill_signal:
+            return
+        await self._runtime.signal(effect.container_id, effect.signal)
+        deadline = trio.CancelScope()
+        if effect.deadline and state.stop is not None:
+            deadline = trio.move_on_after(state.stop.left_ns(self._context.clock.now_ns()) / 1e9)
+        with deadline:
+            await self._ended(effect.container_id, effect.run)
+        if deadline.cancelled_caught:
+            now = self._context.clock.now_ns()
+            overdue = c.ReportStopOverdue(container_id=effect.container_id, run=effect.run, at=now)
+            await self._context.report(NAME, f"stop:{effect.container_id}:{effect.run}", overdue)
+
+    async def kill(self, effect: effects.Kill) -> None:
+        await self._kill_until_ended(effect.container_id, effect.run, effect.signal)
+
+    async def _kill_until_ended(self, container_id: ContainerID, run: int, signal: int) -> None:
+        """Only SIGKILL is repeated. After any other signal the process may continue, so this waits for its end."""
+        while True:
+            await self._runtime.signal(container_id, signal)
+            if signal == SIGKILL and self._context.container(container_id).status in (Status.PAUSED, Status.REMOVING):
+                await self._freezes.let_die(container_id, run)
+            with trio.move_on_after(KILL_AGAIN_S if signal == SIGKILL else math.inf):
+                await self._ended(container_id, run)
+                return
+            await self._report_survivors(container_id, run)
+
+    async def _report_survivors(self, container_id: ContainerID, run: int) -> None:
+        """Record why SIGKILL has no effect. Clients that wait for the end then get an error; the kill goes on."""
+        if self._context.container(container_id).unkillable:
+            return
+        if blocked := await self._context.ports.meter.survivors(container_id):
+            now = self._context.clock.now_ns()
+            overdue = c.ReportKillOverdue(container_id=container_id, run=run, at=now, blocked=blocked)
+            await self._context.report(NAME, f"kill:{container_id}:{run}", overdue)
+            logger.warning("container %s has outlived SIGKILL: %s", container_id, blocked)
+
+    async def _ended(self, container_id: ContainerID, run: int) -> None:
+        def over(state: ContainerState) -> bool:
+            return state.run != run or not state.alive
+
+        await self._context.pump.until(CONTAINER, container_id, over)
+
+    async def follow_exits(self, works: KeyedTasks) -> None:
+        """Record every exit of the supervisor in the log, each in its own task."""
+        async for exited in self._runtime.exits():
+            if self._handle_step_exit(exited):
+                continue
+            key = ("exit", exited.container_id, exited.run, exited.exec_id)
+            work = self._exec_exited if exited.exec_id else self._exited
+            # Always repeated: an exit that cannot be reported now (a full disk, a firewall error) must be reported
+            # later.
+            works.begin(key, partial(work, exited), lambda: True)
+
+    async def follow_ooms(self, works: KeyedTasks) -> None:
+        """Report every container that runs out of memory, whether or not it continues."""
+        async for oom in self._runtime.ooms():
+            works.begin(("oom", oom.container_id, oom.run, oom.count), partial(self._ran_out_of_memory, oom))
+
+    async def _ran_out_of_memory(self, oom: OutOfMemory) -> None:
+        """For the process of a build step, its exit contains this."""
+        if self._context.container(oom.container_id).status is Status.ABSENT:
+            return
+        await self._start_recorded(oom.container_id, oom.run)
+        report = c.ReportOutOfMemory(
+            container_id=ContainerID(oom.container_id), run=oom.run, at=self._context.clock.now_ns(), count=oom.count
+        )
+        await self._context.report_with_retry(NAME, f"oom:{oom.container_id}:{oom.run}", report)
+        _log(out_of_memory_message(self._context.container(oom.container_id), oom.count))
+
+    async def _start_recorded(self, container_id: str, run: int) -> None:
+        """Wait until the start is in the log, because a process may end before that."""
+
+        def known(state: ContainerState) -> bool:
+            return state.settled_runs >= run or not state.starting
+
+        await self._context.pump.until(CONTAINER, container_id, known)
+
+    async def _exited(self, exited: Exit) -> None:
+        """Record the exit and release everything that the container held, in one transaction. Idempotent."""
+        container_id = ContainerID(exited.container_id)
+        await self._start_recorded(container_id, exited.run)
+        with trio.move_on_after(DRAIN_S):
+            await self._streams.drained(container_id, exited.run)
+        if exited.lost:
+            # The supervisor died, and the exit status is lost. Its processes may continue without a parent.
+            await self._runtime.forget(container_id, exited.run)
+        if self._runs(exited):
+            await self._leave(self._context.container(container_id))
+        if self._runs(exited):
+            await self._report(exited, self._context.newest(container_id))
+        await self._runtime.forget(container_id, exited.run)
+
+    def _runs(self, exited: Exit) -> bool:
+        state = self._context.container(exited.container_id)
+        return state.alive and state.run == exited.run
+
+    async def _leave(self, state: ContainerState) -> None:
+        if (state.connecting or state.disconnecting) and may_publish(state):
+            async with self._network.turn(state.container_id):  # Its ports may be moving.
+                state = self._context.container(state.container_id)
+        joins = joins_of(state, self._context.views.networks)
+        gone = not any(self._shares_network(other, state.container_id) for other in self._context.views.containers)
+        await self._network.disconnect(state.container_id, joins, sandbox_gone=gone)
+
+    def _shares_network(self, other: ContainerState, owner: ContainerID) -> bool:
+        """Whether it keeps the owner's network namespace; the addresses in it are released anyway."""
+        if not (other.alive or other.starting):
+            return False
+        donor = donors(other.host).get(Kind.NETWORK)
+        # The container that shares its namespace may itself share one, and have ended
+        while donor is not None and donor != owner:
+            donor = donors(self._context.container(donor).host).get(Kind.NETWORK)
+        return donor == owner
+
+    async def _report(self, exited: Exit, state: ContainerState) -> None:
+        """state: the newest, because a network that was joined while the exit waited for the last output must be
+        released, too."""
+        report = c.ReportExited(
+            container_id=state.container_id,
+            run=exited.run,
+            at=exited.finished_at_ns,
+            exit_code=exited.exit_code,
+            oom_killed=exited.oom_killed,
+            lost=exited.lost,
+            ran_for_ns=exited.ran_for_ns,
+            signal=exited.signal,
+            memory_peak_bytes=self._context.ports.meter.memory_peak(state.container_id) if exited.oom_killed else 0,
+        )
+        correlation = f"exit:{state.container_id}:{exited.run}"
+        given_back = transactions.release(state, self._context.views.networks.lookup)
+        loss = (ReportSupervisorLost(engine_id=self._context.engine_id, at=exited.finished_at_ns),)
+        await self._context.report(NAME, correlation, *(loss if exited.lost else ()), report, *given_back)
+        _log(exit_message(state, exited))
+
+    async def _exec_exited(self, exited: Exit) -> None:
+        exec_id = ExecID(exited.exec_id)
+        self._exec_ended(exited)
+        if self._context.views.execs.get(exec_id) is not None:
+            await self._context.pump.until(EXEC, exec_id, lambda state: state.settled)
+            await self._context.report(NAME, f"exit:{exec_id}", *self._context.exec_exited(exited))
+        await self._runtime.forget(exited.container_id, exited.run, exec_id=exec_id)
+
+
+def _log(message: Message | None) -> None:
+    if message is not None:
+        logger.log(message[0], "%s", message[1])

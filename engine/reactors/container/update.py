@@ -1,0 +1,37 @@
+"""Updates running containers: applies new limits, and reports the outcome (CTR-28)."""
+
+from __future__ import annotations
+
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.resource_rules import UPDATABLE, with_device_changes
+from engine.aggregates.container.state import with_resources
+from engine.aggregates.decider import Command
+from engine.aggregates.values.container.config import Resources
+from engine.errors import PortError
+from engine.oci.resources import limited_devices, limits
+from engine.operations.context import ReactorContext
+from engine.reactors.container import plan as effects
+
+NAME = "lifecycle"
+
+
+class Updates:
+    def __init__(self, context: ReactorContext) -> None:
+        self._context = context
+        self._runtime = context.ports.runtime
+
+    async def update(self, effect: effects.Update, correlation: str) -> None:
+        """Apply all limits that an update may change, old and new, because memory and swap depend on each other."""
+        state = self._context.container(effect.container_id)
+        if state.updating is None or state.updates != effect.number:
+            return
+        host = with_resources(state.host, state.updating.resources)
+        merged = Resources(**{name: getattr(host, name) for name in UPDATABLE})
+        merged = with_device_changes(merged, state.host, state.updating.resources)
+        report: Command = c.ReportUpdated(container_id=effect.container_id, update=effect.number)
+        try:
+            numbers = {path: await self._context.ports.devices.numbers(path) for path in limited_devices(merged)}
+            await self._runtime.update(effect.container_id, limits(merged, numbers))
+        except PortError as error:
+            report = c.ReportUpdateFailed(container_id=effect.container_id, update=effect.number, error=error.message)
+        await self._context.report(NAME, correlation, report)

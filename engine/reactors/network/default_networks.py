@@ -1,0 +1,99 @@
+"""The networks of every engine: `bridge`, `host`, `none` (SYS-07).
+
+The first start appends them like any user's network, and the same reactor creates them. Later starts find them in the
+log. If the configuration of `bridge` has changed, it is redefined, unless containers are connected to it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.network.network import (
+    CreateNetwork,
+    NetworkSettings,
+    NetworkState,
+    NetworkStatus,
+    RedefineNetwork,
+    RetireNetwork,
+)
+from engine.aggregates.system.names import NameKind, ReserveName
+from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
+from engine.config.daemon import ConfigError
+from engine.operations.context import ReactorContext
+from engine.planning.network import default_bridge
+
+logger = logging.getLogger("ishmael.networks")
+NO_BRIDGE = "none"
+_CAUSE = Cause(actor="reactor:defaults", correlation="start-up")
+
+
+async def ensure_default_networks(context: ReactorContext, *, host_routes: Sequence[str]) -> dict[str, NetworkID]:
+    """Append missing networks. Return the ids by name. Idempotent. Call it before the networks reactor runs, because it
+    does not wait for it.
+
+    host_routes: destinations that the host already reaches. They may include `docker0` of an earlier engine; then the
+    next pool is used. Raises Rejected if no pool is free, and ConfigError for invalid options.
+    """
+    config = context.config
+    ids: dict[str, NetworkID] = {}
+    for settings in (NetworkSettings(name="none", driver="null"), NetworkSettings(name="host", driver="host")):
+        existing = context.views.networks.named(settings.name)
+        ids[settings.name] = existing.network_id if existing is not None else await _create(context, settings)
+    existing = context.views.networks.named(DEFAULT_NETWORK)
+    if config.bridge == NO_BRIDGE:
+        if existing is not None:
+            await _retire(context, existing)
+        return ids
+    others = [state for state in context.views.networks if state is not existing and not state.settings.config_only]
+    taken = [*(pool.subnet for state in others for pool in state.settings.pools), *host_routes]
+    before = existing.settings.pools if existing is not None else ()
+    given = await _given_addresses(context)
+    settings = default_bridge.settings(config, taken, host_id=context.engine_id, before=before, given=given)
+    if existing is None:
+        ids[DEFAULT_NETWORK] = await _create(context, settings)
+    else:
+        ids[DEFAULT_NETWORK] = existing.network_id
+        if existing.settings != settings:
+            await _redefine(context, existing, settings)
+    return ids
+
+
+async def _given_addresses(context: ReactorContext) -> tuple[str, ...]:
+    """Return the addresses of the default network's bridge, with prefix lengths, if it exists. The bridge in `--bridge`
+    must exist."""
+    bridge = context.config.bridge
+    addresses = await context.ports.networks.addresses_of(bridge or context.config.default_bridge_name)
+    if addresses is None and bridge:
+        raise ConfigError(f"bridge device with non default name {bridge} must be created manually")
+    return addresses or ()
+
+
+async def _create(context: ReactorContext, settings: NetworkSettings) -> NetworkID:
+    network_id = NetworkID(context.entropy.hex_id())
+    await context.application.execute(
+        ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id),
+        CreateNetwork(network_id=network_id, at=context.clock.now_ns(), settings=settings, predefined=True),
+        cause=_CAUSE,
+    )
+    return network_id
+
+
+async def _redefine(context: ReactorContext, network: NetworkState, settings: NetworkSettings) -> None:
+    done = await context.application.execute(
+        RedefineNetwork(network_id=network.network_id, settings=settings), cause=_CAUSE
+    )
+    if not done.recorded:
+        logger.warning("containers are on the default network: its new configuration waits for a start without them")
+
+
+async def _retire(context: ReactorContext, network: NetworkState) -> None:
+    if network.status is NetworkStatus.REMOVING:
+        return
+    done = await context.application.execute(
+        RetireNetwork(network_id=network.network_id, at=context.clock.now_ns()), cause=_CAUSE
+    )
+    if not done.recorded:
+        logger.warning("containers are on the default network: it stays until a start without them")

@@ -1,0 +1,44 @@
+"""Runs the networks of an engine. The default ones are created first, because the first containers need them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import trio
+
+from engine.aggregates.catalog import GRANTS, NETWORK
+from engine.aggregates.values.ids import NetworkID
+from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.config.daemon import ConfigError
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.context import ReactorContext
+from engine.reactors.network.default_networks import ensure_default_networks
+from engine.reactors.network.reactor import NetworkReactor
+
+
+class NetworkService:
+    """Run after reconciliation."""
+
+    host_routes: tuple[str, ...] = ()
+    """Destinations that the host reached when the engine started. Set when this runs."""
+
+    def __init__(self, context: ReactorContext, network: ContainerNetwork, unrestored: Collection[NetworkID]) -> None:
+        """unrestored: see `NetworkReactor`."""
+        self._context = context
+        self._reactor = NetworkReactor(context, lambda: network.plugged, unrestored)
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow the log from `after`. `started` is called when the default networks can be joined. Raises ConfigError
+        or Rejected if they cannot be created, because an engine without them must not start."""
+        self.host_routes = tuple(await self._context.ports.networks.host_subnets())
+        defaults = await ensure_default_networks(self._context, host_routes=self.host_routes)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._reactor.run, after)
+            for key in self._context.application.live(GRANTS):
+                if self._context.views.networks.get(key) is None:
+                    self._reactor.catch_up(KeyedTasks(nursery), key)
+            for name, network_id in defaults.items():
+                settled = await self._context.pump.until(NETWORK, network_id, lambda state: state.settled)
+                if settled.error:
+                    raise ConfigError(f"failed to create the default network {name}: {settled.error}")
+            task_status.started()

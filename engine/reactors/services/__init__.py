@@ -1,1 +1,0 @@
-"""Runs services: the leader's loop, a manager's side of assignments, and a node's. See docs/design/services.md."""

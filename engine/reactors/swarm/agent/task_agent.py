@@ -1,0 +1,231 @@
+"""A node's side of services: it receives assignments, hands them to the router and the executor, and reports.
+
+Without a manager the last assignments stay in force, and reports wait.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Protocol
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.commands import DisconnectContainer
+from engine.aggregates.decider import Recorded
+from engine.aggregates.swarm.task import Observation, container_of
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.swarm.cluster import NodeID
+from engine.aggregates.values.swarm.service import TaskID
+from engine.concurrency.bulkhead import run_forever
+from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.concurrency.waiting import Notifier, until_first
+from engine.drivers.interfaces.plugins import NETWORK
+from engine.errors import PortError, Rejected, ungrouped
+from engine.operations.context import ReactorContext, follow_log
+from engine.peers.frames import Frames, LogsHello, LogsWanted, Refused, TasksHello
+from engine.peers.task_frames import (
+    ERROR_LENGTH_MAX,
+    QUIET_S,
+    REPORTS_MAX,
+    TO_NODE,
+    GuestAnswer,
+    ItemChanges,
+    TaskReports,
+    ToNode,
+)
+from engine.planning.swarm.assignment.items import AnyItem, Assigned, TaskItem
+from engine.reactors.swarm.agent.attachments import Guests
+from engine.reactors.swarm.agent.condition import NodeCondition
+from engine.reactors.swarm.agent.executor import Executor, local_tasks, remove_task
+from engine.reactors.swarm.agent.node_volumes import NodeVolumes
+from engine.reactors.swarm.agent.path_prober import PathProber
+from engine.reactors.swarm.agent.plugin_tasks import PluginTasks
+from engine.reactors.swarm.agent.router import Router
+from engine.reactors.swarm.agent.task_logs import TaskLogs
+from engine.reactors.swarm.agent.task_support import TaskSupport
+
+PLUGINS_S = 20.0
+LATE_S = 3.0
+AGAIN_MS = 500
+REPORT_S = 0.02
+"""Reports are gathered for this long after each frame."""
+LEAVE_S = 10.0
+"""When the node leaves its cluster, its tasks get at most this grace period."""
+logger = logging.getLogger("ishmael.swarm")
+
+
+class ManagerAccess(Protocol):
+    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
+        """Open a connection to the manager at the address, or to any. Raises PortError."""
+        ...
+
+
+class TaskAgent:
+    def __init__(
+        self,
+        context: ReactorContext,
+        support: TaskSupport,
+        node_id: NodeID,
+        managers: ManagerAccess,
+        condition: NodeCondition,
+    ) -> None:
+        self._condition = condition
+        self._context = context
+        self._support = support
+        self._managers = managers
+        self._changed = Notifier()
+        self.router = Router(context, support.network, node_id, condition.confirm)
+        self._volumes = NodeVolumes(context, self._changed)
+        self._tasks: dict[str, TaskItem] = {}
+        self._by_container: dict[str, TaskID] = {}
+        self._seen: dict[TaskID, Observation] = {}
+        """What the cluster's log does not have yet."""
+        self.guests = Guests(context, self.router, node_id, self._changed)
+        self._works: KeyedTasks
+        self._executor: Executor
+
+    async def run(self) -> None:
+        """Until cancelled. Containers and networks stay."""
+        context = self._context
+        async with trio.open_nursery() as nursery:
+            self._works = KeyedTasks(nursery)
+            self._executor = Executor(context, self._support, self.router, self._volumes, self._works, self._note)
+            run_forever(nursery, "router", self.router.run)
+            prober = PathProber(context.ports.swarm().overlays, lambda: self.router.path, self._condition)
+            run_forever(nursery, "data path", prober.run)
+            run_forever(nursery, "cluster volumes", self._volumes.run)
+            run_forever(nursery, "assignments", self._keep_connected)
+            run_forever(nursery, "plugins of the host", self._find_plugins)
+            await follow_log(
+                context, "tasks", context.application.position, "container", "network", "plugin", handle=self._follow
+            )
+
+    def _follow(self, recorded: Recorded) -> None:
+        if task_id := self._by_container.get(recorded.key):
+            self._executor.look_at(task_id)
+        if recorded.kind == "plugin":
+            self._executor.look_at_plugins()
+        if recorded.kind == "network" or recorded.event.NAME in ("container.started", "container.connected"):
+            self.router.look_again()
+        self._changed.notify()
+
+    def _note(self, task_id: TaskID, seen: Observation) -> None:
+        if task_id not in self._seen or seen.follows(self._seen[task_id]):
+            self._seen[task_id] = replace(seen, error=seen.error[:ERROR_LENGTH_MAX])
+            self._changed.notify()
+
+    async def _find_plugins(self) -> None:
+        """The scheduler needs to know a node's plugins before their first use. One search finds all kinds."""
+        while True:
+            await self._context.ports.plugins.available(NETWORK)
+            await trio.sleep(PLUGINS_S)
+
+    async def _keep_connected(self) -> None:
+        while True:
+            try:
+                async with contextlib.aclosing(await self._managers.connect(TasksHello())) as frames:
+                    await until_first(partial(self._receive, frames), partial(self._send, frames))
+            except PortError as error:
+                logger.debug("no assignments: %s", error.message)
+            self._condition.assignments_lost_at = min(self._condition.assignments_lost_at, trio.current_time())
+            await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
+
+    async def _receive(self, frames: Frames) -> None:
+        items: dict[str, AnyItem] = {}
+        while True:
+            message: ToNode = Refused("the manager is silent")
+            with trio.move_on_after(QUIET_S + LATE_S):
+                message = await frames.receive(TO_NODE)
+            match message:
+                case ItemChanges():
+                    for key, item in message.items.items():
+                        if item is None:
+                            items.pop(key, None)
+                        else:
+                            items[key] = item
+                    if message.is_last:
+                        self._assign(Assigned(dict(items)))
+                case GuestAnswer():
+                    self.guests.take(message)
+                case LogsWanted():
+                    self._works.begin(("logs", message.subscription), partial(self._send_logs, message))
+                case Refused():
+                    raise PortError("get assignments", message.words)
+
+    def _assign(self, assigned: Assigned) -> None:
+        self._condition.assignments_lost_at = math.inf
+        self._tasks = assigned.all(TaskItem)
+        self._by_container = {container_of(key): TaskID(key) for key in self._tasks}
+        self.guests.assigned = assigned
+        self.router.assign(assigned)
+        self._volumes.assign(assigned)
+        self._executor.assign(assigned)
+        self._changed.notify()
+
+    async def _send(self, frames: Frames) -> None:
+        """Send each difference between this node and the cluster's log once on this connection."""
+        sent: dict[TaskID, Observation] = {}
+        sent_others: set[object] = set()
+        while True:
+            changed = self._changed.next
+            self._seen = {key: seen for key, seen in self._seen.items() if self._is_news(key, seen)}
+            fresh = [pair for pair in self._seen.items() if sent.get(pair[0]) != pair[1]]
+            others = [*self.guests.reports(), *self._volumes.reports.values()]
+            messages: list[object] = [report for report in others if report not in sent_others]
+            messages += map(TaskReports, _in_frames(fresh))
+            sent, sent_others = dict(self._seen), set(others)
+            for message in messages:
+                await frames.send(message)
+            await trio.sleep(REPORT_S if messages else 0)
+            await changed.wait()
+
+    def _is_news(self, task_id: TaskID, seen: Observation) -> bool:
+        item = self._tasks.get(task_id)
+        return item is not None and not item.task.has_ended and seen.follows(item.task.seen)
+
+    async def _send_logs(self, wanted: LogsWanted) -> None:
+        with contextlib.suppress(PortError):  # The client has left, or the manager asks again.
+            frames = await self._managers.connect(LogsHello(wanted.subscription), wanted.address)
+            async with contextlib.aclosing(frames):
+                await TaskLogs(self._context, wanted, frames, self._changed).run()
+
+
+def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[TaskID, Observation]]:
+    """A report with ports may be long, and gets a frame of its own."""
+    yield from ({key: seen} for key, seen in reports if seen.ports or seen.ipv6_ports)
+    plain = [(key, seen) for key, seen in reports if not (seen.ports or seen.ipv6_ports)]
+    yield from (dict(plain[start : start + REPORTS_MAX]) for start in range(0, len(plain), REPORTS_MAX))
+
+
+async def clear_node(context: ReactorContext, support: TaskSupport) -> None:
+    """Remove the tasks and networks of a cluster that this node has left. Plain containers only lose those networks.
+    Idempotent. Raises PortError."""
+    with ungrouped():
+        async with trio.open_nursery() as nursery:
+            for task_id in sorted(local_tasks(context)):
+                nursery.start_soon(remove_task, context, TaskID(task_id), LEAVE_S)
+    await NodeVolumes(context, Notifier()).clear()
+    for container in context.views.containers:
+        has_plugin = any(each.link is not None and each.link.gateway_service for each in container.endpoints)
+        for attachment in container.networks:
+            network = context.views.networks.get(attachment.network_id) or context.views.networks.named(attachment.name)
+            if network is not None and (
+                network.settings.of_swarm or (attachment.name == GATEWAY_NETWORK and not has_plugin)
+            ):
+                key = container.container_id
+                leave = DisconnectContainer(
+                    container_id=key, at=context.clock.now_ns(), network_id=network.network_id, name=attachment.name
+                )
+                with contextlib.suppress(Rejected):  # It is being removed.
+                    await context.report("agent", "leave", leave)
+                    await context.pump.until(CONTAINER, key, lambda now: not now.disconnecting)
+    await Router(context, support.network, NodeID("")).clear()
+    plugins = PluginTasks(support.plugins)
+    for plugin in plugins.installed():
+        await plugins.remove(plugin.release.service_id)

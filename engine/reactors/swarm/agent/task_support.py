@@ -1,0 +1,26 @@
+"""The parts of an engine with which a node runs tasks. An engine without a cluster loads this module too."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.swarm.cluster import NodeDescription
+from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.image.facade import Images
+from engine.operations.plugin.manager import PluginService
+from engine.planning.container.create import Request
+
+ContainerMaker = Callable[[ContainerID, str, Request, Cause], Awaitable[object]]
+"""Creates a container with this id and name, as `docker create` does. Raises Rejected and PortError."""
+
+
+class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
+    create: ContainerMaker
+    images: Images
+    network: ContainerNetwork
+    plugins: PluginService
+    describe: Callable[[], NodeDescription]

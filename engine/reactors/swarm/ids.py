@@ -1,0 +1,28 @@
+"""Random identifiers of a cluster and its nodes. An engine without a cluster loads this module, so it is small."""
+
+from __future__ import annotations
+
+from engine.aggregates.values.swarm.cluster import ID_BYTES, ClusterID, NodeID, new_id
+from engine.entropy import Entropy
+
+HISTORY_BYTES = 8
+PEERS = 1 << 53
+"""Numbers of Raft's members are random, and at most this."""
+
+
+def new_cluster_id(entropy: Entropy) -> ClusterID:
+    return ClusterID(new_id(entropy.token(ID_BYTES)))
+
+
+def new_node_id(entropy: Entropy) -> NodeID:
+    return NodeID(new_id(entropy.token(ID_BYTES)))
+
+
+def new_history(entropy: Entropy) -> str:
+    """Return the name of the history that begins at a fork."""
+    return entropy.token(HISTORY_BYTES).hex()
+
+
+def new_peer(entropy: Entropy) -> int:
+    """Return the number of a new member. An earlier member has it with a probability that is negligible."""
+    return entropy.below(PEERS) + 1

@@ -1,0 +1,1 @@
+"""What a manager does: the replicated log, certificates, sessions, assignments and the leader's loops."""

@@ -1,0 +1,310 @@
+"""A manager's side of the connections over which nodes get their assignments and report their tasks.
+
+Any manager serves them, because assignments are a function of the log. It first confirms that it has everything that is
+committed, so a node never gets an older state than it had, and a change of leader concerns no node. The
+leader has the sessions of all nodes, so in a large swarm it sends workers to the other managers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import NODE
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.swarm.network import ReleaseGuest, ReportGuest, SwarmNetworkState
+from engine.aggregates.swarm.node import NodeStatus
+from engine.aggregates.swarm.task import Observation, Phase, ReportTask, TaskState
+from engine.aggregates.swarm.volume import PublishState, call_outcome
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import INT64_MAX, NodeID
+from engine.clock import Clock
+from engine.concurrency.waiting import until_first
+from engine.errors import PortError, Reason, Rejected, ungrouped
+from engine.eventlog.pump import log_grows
+from engine.gocompat import regexp
+from engine.peers.frames import Frames, LogsWanted
+from engine.peers.task_frames import (
+    ERROR_LENGTH_MAX,
+    FROM_NODE,
+    QUIET_S,
+    GuestAnswer,
+    GuestReport,
+    ItemChanges,
+    ToNode,
+    VolumeReport,
+)
+from engine.planning.swarm.assignment.assignments import Assignments
+from engine.planning.swarm.assignment.items import AnyItem, Assigned, provided_key
+from engine.planning.swarm.constraints import takes_tasks
+from engine.planning.swarm.specs import require
+from engine.projections.swarm.views import ClusterViews
+from engine.raft.cluster_log import NO_LEADER, ClusterLog
+from engine.reactors.swarm.manager.secret_plugins import SecretPlugins
+
+ITEMS_AT_ONCE = 16
+"""An item has up to 1 MB."""
+LEADERLESS_S = 4.0
+"""A manager that has had no leader for this long sends its nodes to the others."""
+GATHER_S = 0.005
+"""The pause after each look at all nodes, in addition to the time that the look took."""
+NODES_AT_ONCE = 64
+LEADER_LINKS = 16
+"""The leader serves more nodes than this only if they come back to it."""
+GUEST_S = 0.02
+"""The pause after each report of a guest, which limits how fast one node can fill the log."""
+MAIL_MAX = 256
+NO_CHANGES = ItemChanges({}, is_last=False)
+GUESTS_MAX = 1024
+"""Of one node on one network: as many as a bridge has ports."""
+FIRST_HEARTBEAT_S = 3.0
+"""A node that has just started may ask for a guest before the leader has recorded that it is ready."""
+_CONTAINER_ID = regexp.compile(r"[0-9a-f]{64}")
+
+
+class Dispatcher:
+    def __init__(
+        self,
+        log: ClusterLog,
+        views: ClusterViews,
+        decrypt: Callable[[EncryptedValue], bytes],
+        clock: Clock,
+        secrets: SecretPlugins,
+    ) -> None:
+        self._log = log
+        self._views = views
+        self._clock = clock
+        self._secrets = secrets
+        self._assignments = Assignments(views, decrypt)
+        self._links: dict[NodeID, _NodeLink] = {}
+        self._sent_away: set[NodeID] = set()
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        await until_first(self._follow, self._watch_leader, self._show_life, self._relieve_leader)
+
+    async def _follow(self) -> None:
+        application = self._log.application
+        while True:
+            after, began = application.position, trio.current_time()
+            for number, link in enumerate(list(self._links.values()), 1):
+                if (items := self._assignments.of(link.node_id, link.items)) != link.items:
+                    link.assign(items)
+                if number % NODES_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
+            await trio.sleep(GATHER_S + min(trio.current_time() - began, 1.0))
+            await log_grows(application.pump, after)
+
+    async def _show_life(self) -> None:
+        """A manager that no longer follows the log falls silent, so that its nodes go to another one."""
+        while True:
+            await trio.sleep(QUIET_S)
+            await self._log.node.read_index()
+            for number, link in enumerate(list(self._links.values()), 1):
+                link.post(NO_CHANGES)
+                if number % NODES_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
+
+    async def _relieve_leader(self) -> None:
+        """A new leader gives up its workers a few at a time, because all nodes are just connecting to it."""
+        while True:
+            await trio.sleep(QUIET_S)
+            if not self._log.node.may_decide:
+                self._sent_away.clear()
+            surplus = filter(self._may_send_away, list(self._links)[LEADER_LINKS:])
+            for node_id in itertools.islice(surplus, NODES_AT_ONCE):
+                self._sent_away.add(node_id)
+                self._links[node_id].end()
+
+    def _may_send_away(self, node_id: NodeID) -> bool:
+        """Each worker must try its next manager only once, because it may reach no other."""
+        cluster, node = self._views.cluster, self._views.nodes.get(node_id)
+        has_followers = self._log.node.may_decide and cluster is not None and len(cluster.managers) > 1
+        return has_followers and node is not None and not node.peer and node_id not in self._sent_away
+
+    async def _watch_leader(self) -> None:
+        while True:
+            with trio.move_on_after(LEADERLESS_S) as patience:
+                while self._log.leader is None:
+                    await self._log.node.changed.wait()
+            if patience.cancelled_caught:
+                for link in self._links.values():
+                    link.end()
+            else:
+                await self._log.node.changed.wait()
+
+    def ask_for_logs(self, wanted: LogsWanted) -> None:
+        """Pass the request on to those of its nodes that this manager serves."""
+        for link in filter(None, map(self._links.get, wanted.nodes)):
+            link.post(replace(wanted, nodes=()))
+
+    async def serve(self, frames: Frames, node_id: NodeID) -> None:
+        """Run until the node connects again, or this manager is cut off. Raises PortError."""
+        if len(self._links) >= LEADER_LINKS and self._may_send_away(node_id):
+            self._sent_away.add(node_id)
+            raise PortError("serve assignments", "the leader is busy: ask another manager")
+        with trio.move_on_after(LEADERLESS_S) as patience:
+            await self._log.read_index()
+        if patience.cancelled_caught:
+            raise PortError("serve assignments", NO_LEADER)
+        if earlier := self._links.get(node_id):
+            earlier.end()
+        with ungrouped():
+            async with trio.open_nursery() as nursery:
+                link = self._links[node_id] = _NodeLink(frames, node_id, nursery, self._secrets)
+                try:
+                    link.assign(self._assignments.of(node_id, {}))
+                    await self._receive(link)
+                finally:
+                    link.end()
+                    if self._links.get(node_id) is link:
+                        del self._links[node_id]
+
+    async def _receive(self, link: _NodeLink) -> None:
+        """If a report cannot be recorded, the connection ends, and the node repeats it on the next one."""
+        node_id = link.node_id
+        cause = Cause(actor=f"node:{node_id}", correlation="tasks")
+        while True:
+            message = await link.frames.receive(FROM_NODE)
+            if isinstance(message, GuestReport):
+                link.post(await self._record_guest(message, node_id, cause))
+                await trio.sleep(GUEST_S)
+                continue
+            if isinstance(message, VolumeReport):
+                await self._record_unmount(message, node_id, cause)
+                continue
+            commands = [
+                ReportTask(
+                    task_id=task_id,
+                    at=self._clock.now_ns(),
+                    node_id=node_id,
+                    seen=self._bounded(task, seen),
+                )
+                for task_id, seen in message.seen.items()
+                if (task := self._views.tasks.get(task_id))
+                and task.node_id == node_id
+                and seen.phase.rank <= Phase.REJECTED.rank
+            ]
+            if commands:
+                await self._log.execute(*commands, cause=cause)
+
+    def _bounded(self, task: TaskState, seen: Observation) -> Observation:
+        """Cut what a node can make as long as it likes. Each port of the spec may be published for IPv4 and IPv6."""
+        asked = self._views.services.find(task.service_id).revisions[task.revision].spec.endpoint.ports
+        ports = (
+            replace(port, name="", protocol=port.protocol[:4], publish_mode="host")
+            for port in seen.ports[: 2 * len(asked)]
+        )
+        ipv6_ports = tuple(sorted({port.target for port in asked}.intersection(seen.ipv6_ports)))
+        seen = replace(seen, pid=min(seen.pid, INT64_MAX), exit_code=min(seen.exit_code, INT64_MAX))
+        return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports), ipv6_ports=ipv6_ports)
+
+    async def _record_unmount(self, report: VolumeReport, node_id: NodeID, cause: Cause) -> None:
+        """Only the first error is recorded, so that a node cannot fill the log."""
+        volume = self._views.volumes.get(report.volume_id)
+        if volume is None or (own := volume.publications.get(node_id)) is None or (own.error and report.error):
+            return
+        if (own.serial, own.state) == (report.serial, PublishState.UNMOUNTING):
+            with contextlib.suppress(Rejected):  # It was removed by force.
+                await self._log.execute(call_outcome(volume, node_id, self._clock.now_ns(), report.error), cause=cause)
+
+    async def _record_guest(self, report: GuestReport, node_id: NodeID, cause: Cause) -> GuestAnswer:
+        await self._log.read_index()  # The network may just have been created on another manager.
+        try:
+            self._views.nodes.find(node_id)
+            network, key = self._views.networks.find(report.network), report.container_id
+            command: Command = ReleaseGuest(network_id=network.id, container_id=key, node_id=node_id)
+            if not report.has_left:
+                if key not in network.guests:
+                    await self._check_new_guest(network, key, node_id)
+                command = ReportGuest(
+                    network_id=network.id,
+                    container_id=key,
+                    node_id=node_id,
+                    wanted=report.wanted,
+                    names=report.names,
+                    mac_address=report.mac_address,
+                )
+            await self._log.execute(command, cause=cause)
+        except Rejected as error:
+            return GuestAnswer(report, reason=error.reason, words=error.message)
+        return GuestAnswer(report, network.id)
+
+    async def _check_new_guest(self, network: SwarmNetworkState, container_id: str, node_id: NodeID) -> None:
+        """A guest gives its node access to the network, so only a node that may get tasks can add one.
+
+        Raises:
+            Rejected: The node may not add this guest.
+        """
+        # An IPAM plugin's grants are kept by owner, so a guest must not have the id of a task or a service.
+        require(_CONTAINER_ID.fullmatch(container_id), "invalid container id")
+        count = sum(guest.node_id == node_id for guest in network.guests.values())
+        require(count < GUESTS_MAX, f"a node can have at most {GUESTS_MAX} containers on a network")
+        with trio.move_on_after(FIRST_HEARTBEAT_S):
+            await self._log.application.pump.until(NODE, node_id, lambda node: node.status is NodeStatus.READY)
+        node = self._views.nodes.find(node_id)
+        if not takes_tasks(node):
+            state = f"its state is {node.status.value} and its availability is {node.spec.availability.value}"
+            message = f"Could not attach to network {network.name}: this node takes no new containers, as {state}"
+            raise Rejected(Reason.FORBIDDEN, message)
+
+
+class _NodeLink:
+    """items: its newest assignments. A manager has thousands of links, so a task that sends exists only while there is
+    something to send."""
+
+    def __init__(self, frames: Frames, node_id: NodeID, nursery: trio.Nursery, secrets: SecretPlugins) -> None:
+        self.items: dict[str, AnyItem] = {}
+        self.frames = frames
+        self.node_id = node_id
+        self._nursery = nursery
+        self._secrets = secrets
+        self._sent: dict[str, AnyItem] | None = None
+        self._mail: list[ToNode] = []
+        self._is_sending = False
+
+    def end(self) -> None:
+        self._nursery.cancel_scope.cancel()
+
+    def assign(self, items: dict[str, AnyItem]) -> None:
+        for secret_id, task_id in Assigned(items).awaited():
+            if provided_key(secret_id, task_id) not in self.items and not self._nursery.cancel_scope.cancel_called:
+                self._nursery.start_soon(self._provide, secret_id, task_id, name="secret")
+        self.items = items
+        self._begin_sending()
+
+    async def _provide(self, secret_id: str, task_id: str) -> None:
+        item = await self._secrets.fetch(secret_id, task_id)
+        if (key := provided_key(secret_id, task_id)) in self.items:
+            self.assign({**self.items, key: item})
+
+    def post(self, message: ToNode) -> None:
+        """Messages that a node does not take in time are dropped."""
+        self._mail.append(message)
+        del self._mail[:-MAIL_MAX]
+        self._begin_sending()
+
+    def _begin_sending(self) -> None:
+        if not (self._is_sending or self._nursery.cancel_scope.cancel_called):
+            self._is_sending = True
+            self._nursery.start_soon(self._send, name="assignments")
+
+    async def _send(self) -> None:
+        while self._mail or self._sent is not self.items:
+            if self._sent is not self.items:
+                await self._send_changes()
+            if self._mail:
+                await self.frames.send(self._mail.pop(0))
+        self._is_sending = False
+
+    async def _send_changes(self) -> None:
+        known, self._sent = self._sent or {}, self.items
+        changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in known if key not in self.items]
+        changes += [(key, item) for key, item in self.items.items() if known.get(key) != item]
+        for start in range(0, max(len(changes), 1), ITEMS_AT_ONCE):
+            end = start + ITEMS_AT_ONCE
+            await self.frames.send(ItemChanges(dict(changes[start:end]), is_last=end >= len(changes)))

@@ -1,0 +1,129 @@
+"""Records the cluster's events for `/events` in this node's own log.
+
+Clients follow one feed with one cursor, whatever log an event comes from. Each manager therefore records the cluster's
+events once in its own log, when it receives them, so that nothing is inserted before messages that a client has already
+read. Source of the messages: moby daemon/events.go.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, cast
+
+import trio
+
+from engine.aggregates.catalog import MEMBERSHIP
+from engine.aggregates.decider import Decider, Event, Recorded
+from engine.aggregates.swarm import config, network, node, secret, service
+from engine.aggregates.swarm.membership import SELF, ReportClusterChange
+from engine.aggregates.swarm.node import NodeState
+from engine.operations.context import ReactorContext
+from engine.raft.cluster_log import ClusterLog
+
+ACTIONS: Mapping[type[Event], tuple[str, str]] = {
+    node.NodeAdmitted: ("node", "create"),
+    node.NodeUpdated: ("node", "update"),
+    node.NodeReady: ("node", "update"),
+    node.NodeWentDown: ("node", "update"),
+    node.NodeManagerChanged: ("node", "update"),
+    node.NodeRemoved: ("node", "remove"),
+    secret.SecretCreated: ("secret", "create"),
+    secret.SecretUpdated: ("secret", "update"),
+    secret.SecretRemoved: ("secret", "remove"),
+    config.ConfigCreated: ("config", "create"),
+    config.ConfigUpdated: ("config", "update"),
+    config.ConfigRemoved: ("config", "remove"),
+    service.ServiceCreated: ("service", "create"),
+    service.ServiceUpdated: ("service", "update"),
+    service.ServiceRolledBack: ("service", "update"),
+    service.ServiceUpdateMoved: ("service", "update"),
+    service.ServiceRemoveRequested: ("service", "remove"),
+    network.SwarmNetworkCreated: ("network", "create"),
+    network.SwarmNetworkRemoved: ("network", "remove"),
+}
+GATHER_S = 0.05
+EVENTS_AT_ONCE = 256
+DECIDERS: Mapping[str, Decider[Any]] = {each.name: each for each in (node.DECIDER, secret.DECIDER, config.DECIDER)}
+
+
+class ClusterNews:
+    """begin: returns the position after which this manager reports, if it has reported nothing yet."""
+
+    def __init__(self, context: ReactorContext, log: ClusterLog, begin: Callable[[], Awaitable[int]]) -> None:
+        self._context = context
+        self._log = log
+        self._begin = begin
+
+    async def run(self) -> None:
+        """Run until cancelled. Changes within a short time are reported in one transaction of the node's log."""
+        log = self._log.application
+        own = await self._context.pump.until(MEMBERSHIP, SELF, lambda state: state.joined)
+        after = own.told or await self._begin()
+        while True:
+            after = await self._next_news(after) - 1
+            await trio.sleep(GATHER_S)
+            events = await trio.to_thread.run_sync(log.read, after, EVENTS_AT_ONCE)
+            events = [recorded for recorded in events if recorded.position <= log.position]
+            changes = [self._change(recorded) for recorded in events if type(recorded.event) in ACTIONS]
+            if changes:
+                await self._context.report_with_retry("cluster", "cluster news", *changes)
+            after = events[-1].position
+
+    async def _next_news(self, after: int) -> int:
+        events = self._log.application.pump.subscribe(after, *(event.NAME for event in ACTIONS))
+        async with contextlib.aclosing(cast(Any, events)) as news:
+            return int((await anext(news)).position)
+
+    def _change(self, recorded: Recorded) -> ReportClusterChange:
+        kind, action = ACTIONS[type(recorded.event)]
+        attributes = self._attributes(recorded, action)
+        return ReportClusterChange(
+            position=recorded.position, type=kind, action=action, actor_id=recorded.key, attributes=attributes
+        )
+
+    def _attributes(self, recorded: Recorded, action: str) -> Mapping[str, str]:
+        """The streams of services and networks are long, so their events carry what the message needs."""
+        match event := recorded.event:
+            case service.ServiceCreated():
+                return {"name": event.revision.spec.name}
+            case (
+                service.ServiceUpdated()
+                | service.ServiceRolledBack()
+                | service.ServiceUpdateMoved()
+                | service.ServiceRemoveRequested()
+            ):
+                return event.changes
+            case network.SwarmNetworkCreated():
+                return {"name": event.settings.name}
+            case network.SwarmNetworkRemoved():
+                return {"name": event.name}
+        before, after = self._states(recorded)
+        changes = node_changes(before, after) if isinstance(after, NodeState) and action == "update" else {}
+        return {"name": after.name} | changes
+
+    def _states(self, recorded: Recorded) -> tuple[Any, Any]:
+        """Return the states of the event's stream before and after it. Runs on the event loop, like all single look-ups
+        in the log, because these streams are short."""
+        decider = DECIDERS[recorded.kind]
+        before = after = decider.initial(recorded.key)
+        for each in self._log.application.history(recorded.stream) if recorded.version > 1 else (recorded,):
+            before, after = after, decider.evolve(after, each.event)
+            if each.version >= recorded.version:
+                break
+        return before, after
+
+
+def node_changes(before: NodeState, after: NodeState) -> dict[str, str]:
+    """Return `availability.old`, `availability.new` etc. for the changed settings."""
+    pairs = {
+        "availability": (before.spec.availability.value, after.spec.availability.value),
+        "role": (before.spec.role.value, after.spec.role.value),
+        "state": (before.status.value, after.status.value),
+    }
+    return {
+        f"{name}.{when}": value
+        for name, (old, new) in pairs.items()
+        if old != new
+        for when, value in (("old", old), ("new", new))
+    }

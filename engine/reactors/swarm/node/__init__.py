@@ -1,0 +1,1 @@
+"""A node's role: creating, joining, leaving and restoring a swarm."""

@@ -1,0 +1,73 @@
+"""Follows the addresses of a node's host, which may change at a reboot or while it runs.
+
+An address that the engine has chosen, or has taken from an interface, is chosen again when it is gone. One given as
+a number is never replaced: it may belong to a VPN that is not up yet, and the next best network may be public.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates.swarm.membership import MembershipState, NodeAddresses
+from engine.aggregates.values.network.interfaces import HostInterface
+from engine.errors import PortError, Rejected
+from engine.peers.secure import SecureStream
+from engine.planning.swarm.membership import PORT, has_address, node_addresses, split_address
+
+Dial = Callable[[str], Awaitable[SecureStream]]
+
+
+async def current_addresses(
+    own: MembershipState, interfaces: Sequence[HostInterface], dial: Dial | None
+) -> NodeAddresses:
+    """Return the addresses that a node should use now: its recorded ones, unless they are gone and can be replaced.
+
+    Args:
+        dial: Connects to a manager, to learn which of the host's addresses leads there. None during a start.
+    """
+    addresses, requested = own.addresses, own.addresses.requested
+    if requested is None or all(has_address(interfaces, address) for address in _bound(addresses)):
+        return addresses
+    managers = [manager for manager in own.managers if manager != addresses.advertise]
+    reached_by = addresses.local if has_address(interfaces, addresses.local) else ""
+    if managers and not (reached_by or requested.advertise):
+        reached_by = await _source_address(managers, dial) if dial is not None else ""
+        if not reached_by:
+            return addresses
+    try:
+        moved = node_addresses(requested, interfaces, reached_by=reached_by)
+    except Rejected:  # The interface has no address yet, or the host has several.
+        return addresses
+    # Otherwise a fixed address that is gone would pass for that of a router in front of the host.
+    if moved.advertise == addresses.advertise and _has_lost_advertised(addresses, interfaces):
+        return addresses
+    return replace(moved, has_data_path=addresses.has_data_path) if moved.data_path == addresses.data_path else moved
+
+
+def is_stranded(addresses: NodeAddresses, interfaces: Sequence[HostInterface]) -> bool:
+    """Return whether a node advertises an address that its host once had, and has no longer."""
+    has_lost_data_path = addresses.has_data_path and not has_address(interfaces, addresses.data_path)
+    return has_lost_data_path or _has_lost_advertised(addresses, interfaces)
+
+
+def _has_lost_advertised(addresses: NodeAddresses, interfaces: Sequence[HostInterface]) -> bool:
+    return split_address(addresses.advertise, PORT)[0] == addresses.local and not has_address(
+        interfaces, addresses.local
+    )
+
+
+def _bound(addresses: NodeAddresses) -> list[str]:
+    return [addresses.local, *([addresses.data_path] if addresses.data_path else [])]
+
+
+async def _source_address(managers: Sequence[str], dial: Dial) -> str:
+    """Return this host's address on a connection to a manager; "" if none answers."""
+    for manager in managers:
+        with contextlib.suppress(PortError):
+            connection = await dial(manager)
+            await connection.frames.aclose()
+            return connection.local
+    return ""

@@ -1,0 +1,135 @@
+"""Makes this node the only manager of the swarm in a backup, on the machine of the backup or on another one.
+
+The node takes the id in the backup's certificate and a new number among Raft's members. Its next start forks the log,
+as after `swarm init --force-new-cluster`. Does not know: stopping and starting the node's role (service.py).
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command
+from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.membership import ForkCluster, NodeAddresses, ReportJoined
+from engine.aggregates.values.network.interfaces import HostInterface
+from engine.entropy import Entropy
+from engine.errors import Reason, Rejected
+from engine.eventlog.cluster_keys import KeyFile, Locked, Sealer
+from engine.eventlog.salvage import salvage
+from engine.peers.certificates import identity_of
+from engine.planning.swarm.membership import PORT, AddressWishes, node_addresses, split_address
+from engine.projections.swarm.views import ClusterViews
+from engine.reactors.swarm.ids import new_history, new_peer
+from engine.reactors.swarm.node.folder import DISPOSABLE, KEYS, LOG, sync_path
+
+_LOCKED = "the backup is of a locked swarm: `ishmaeld restore-swarm --unlock-key-file FILE` needs its unlock key"
+
+
+class SwarmBackup:
+    """A verified copy of a manager's `cluster/`. Use `read_backup`."""
+
+    def __init__(self, views: ClusterViews, node_id: str, events: int) -> None:
+        assert views.cluster is not None, "the log has begun"
+        self._views = views
+        self._cluster = views.cluster
+        self._node = views.nodes.find(node_id)
+        self._events = events
+        self.node_id = self._node.id
+
+    def addresses(self, wishes: AddressWishes, interfaces: Sequence[HostInterface]) -> NodeAddresses:
+        """Return the restored manager's addresses: by default those of the backup, if this machine has them.
+
+        Raises:
+            Rejected: An address is invalid, or the machine has several and the user must choose.
+        """
+        host, port = split_address(self._node.manager_address, PORT)
+        if not wishes.advertise and any(host in interface.addresses for interface in interfaces):
+            wishes = replace(wishes, advertise=self._node.manager_address, listen=wishes.listen or f":{port}")
+        return node_addresses(wishes, interfaces)
+
+    def adoption(self, addresses: NodeAddresses, entropy: Entropy, at: int) -> tuple[Command, ...]:
+        """Return the transaction that makes a node without a swarm the manager of this one."""
+        joined = ReportJoined(
+            at=at, cluster_id=self._cluster.id, node_id=self._node.id, peer=new_peer(entropy), addresses=addresses
+        )
+        return joined, ForkCluster(at=at, peer=joined.peer, history=new_history(entropy), addresses=addresses)
+
+    def summary(self, addresses: NodeAddresses) -> Iterator[str]:
+        """Yield what the backup contains, and what the administrator has to do next."""
+        views = self._views
+        kinds = ("nodes", "services", "networks", "secrets", "configs", "volumes")
+        counts = ", ".join(f"{kind}: {len(getattr(views, kind))}" for kind in kinds)
+        yield f"Found swarm {self._cluster.id} with {self._events} events; {counts}."
+        yield f"This node is its only manager now, as {self._node.name} ({self._node.id}) at {addresses.advertise}."
+        managers = [node for node in views.nodes if node.peer]
+        if others := sorted(node.name for node in managers if node.id != self._node.id):
+            yield f"These managers must leave the swarm and join it again: {', '.join(others)}."
+        workers = sorted(node.name for node in views.nodes if not node.peer)
+        if workers and all(node.manager_address != addresses.advertise for node in managers):
+            yield (
+                f"These workers do not know that address: {', '.join(workers)}. On each, run the command that"
+                " `docker swarm join-token worker` prints. They need not leave first."
+            )
+
+
+def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBackup:
+    """Verify a copy of `cluster/`. Blocking.
+
+    Raises:
+        Rejected: It is incomplete, damaged or locked.
+        PortError: Its keys cannot be read, or do not belong to its log.
+    """
+    if not (folder / KEYS).is_file():
+        raise Rejected(Reason.INVALID, "the backup lacks the swarm's keys: make it with `replay backup --keys`")
+    try:
+        keys = KeyFile(folder / KEYS, entropy).read(unlock_key)
+    except Locked as error:
+        raise Rejected(Reason.INVALID, _LOCKED) from error
+    views, identity = ClusterViews.empty(), identity_of(keys.certificate)
+    salvaged = salvage(folder, views.all(), "", CLUSTER_DECIDERS)
+    if salvaged.problem:
+        raise Rejected(Reason.INVALID, f"the backup cannot be used: {salvaged.problem}")
+    cluster = views.cluster
+    if cluster is None or cluster.worker_token is None or identity.node_id not in cluster.managers or not keys.values:
+        raise Rejected(Reason.INVALID, "the backup's keys are not those of a manager in its log")
+    Sealer(keys.values, entropy).open(cluster.worker_token)
+    return SwarmBackup(views, identity.node_id, salvaged.position)
+
+
+def stage(backup: Path, scratch: Path) -> Path:
+    """Copy the swarm's part of a backup into a folder, and return the copy. Blocking.
+
+    Args:
+        backup: A folder of `replay backup`, a data root, or the `cluster/` of either.
+    Raises:
+        Rejected: It has no log of a swarm.
+        OSError: It cannot be copied.
+    """
+    source = backup / "cluster" if (backup / "cluster").is_dir() else backup
+    if not (source / LOG).is_file():
+        raise Rejected(Reason.INVALID, f"{backup} is not the backup of a manager")
+    ignored = shutil.ignore_patterns("views.*", "*-shm", DISPOSABLE)
+    copy = Path(shutil.copytree(source, scratch / "cluster", ignore=ignored))
+    copy.chmod(0o700)
+    for path in (*copy.rglob("*"), copy):
+        sync_path(path)
+    return copy
+
+
+def swap(copy: Path, folder: Path) -> Path | None:
+    """Put a staged copy in the place of `cluster/`. Return where the former one is now, if there was one.
+
+    Raises:
+        OSError: A folder cannot be moved.
+    """
+    aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=folder.parent)) if folder.exists() else None
+    if aside is not None:
+        folder.rename(aside / folder.name)
+    copy.rename(folder)
+    sync_path(folder.parent)
+    return aside

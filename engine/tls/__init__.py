@@ -1,0 +1,1 @@
+"""TLS streams whose handshakes run in threads."""

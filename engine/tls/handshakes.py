@@ -1,0 +1,73 @@
+"""Runs the steps of TLS handshakes in threads.
+
+OpenSSL decodes the key of each certificate before it checks any trust. A key on a curve of the sender's own choice
+takes it a quarter of a second, and one message holds two hundred. So anybody who reaches a port, and any server that
+the engine dials, could hold up the event loop for a minute.
+
+Each host gets one thread at a time. Four kinds have separate limits: incoming and outgoing, between nodes and others.
+So strangers do not delay a pull, and a registry does not delay a swarm.
+"""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from typing import Any
+from weakref import WeakValueDictionary
+
+import trio
+
+from engine.concurrency.quotas import host_of
+
+THREADS_MAX = 4
+"""For each kind."""
+CLIENT_BYTES_MAX = 32 << 10
+"""A client whose handshake is not complete after this is refused. A server may send OpenSSL's 100 kB."""
+
+
+class _Threads:
+    """The limits of one kind of handshakes."""
+
+    def __init__(self) -> None:
+        self.all = trio.CapacityLimiter(THREADS_MAX)
+        self.of_host = WeakValueDictionary[bytes, trio.CapacityLimiter]()
+
+
+_KINDS = trio.lowlevel.RunVar[dict[tuple[bool, bool], _Threads]]("threads of handshakes")
+
+
+class Handshake:
+    """One handshake. tls: reads from `incoming`, and must not be used after a cancelled `step`, whose thread goes on.
+    host: the address of the other side."""
+
+    def __init__(self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, host: str, *, of_nodes: bool = False) -> None:
+        self._tls, self._incoming = tls, incoming
+        self._received = 0
+        _KINDS.set(kinds := _KINDS.get({}))
+        threads = kinds.setdefault((of_nodes, tls.server_side), _Threads())
+        self._all, self._own = threads.all, threads.of_host.setdefault(host_of(host), trio.CapacityLimiter(1))
+
+    async def step(self) -> bool:
+        """Process what has arrived, at most a record's length. Return whether the handshake is complete. Raises
+        ssl.SSLError."""
+        self._received += self._incoming.pending
+        limiter: Any = self
+        with suppress(ssl.SSLWantReadError):
+            await trio.to_thread.run_sync(self._tls.do_handshake, abandon_on_cancel=True, limiter=limiter)
+            return True
+        if self._tls.server_side and self._received > CLIENT_BYTES_MAX:  # only now: a request may follow the end
+            raise ssl.SSLError(ssl.SSL_ERROR_SSL, f"the handshake is longer than {CLIENT_BYTES_MAX} bytes")
+        return False
+
+    async def acquire_on_behalf_of(self, borrower: object) -> None:
+        """With the next method, this is a limiter for trio, which holds it until the thread has ended."""
+        await self._own.acquire_on_behalf_of(borrower)
+        try:
+            await self._all.acquire_on_behalf_of(borrower)
+        except BaseException:
+            self._own.release_on_behalf_of(borrower)
+            raise
+
+    def release_on_behalf_of(self, borrower: object) -> None:
+        self._all.release_on_behalf_of(borrower)
+        self._own.release_on_behalf_of(borrower)

@@ -1,0 +1,102 @@
+"""The command `log`: the events of all logs in the order of time, each log's in its own order."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
+
+from engine.aggregates.decider import Recorded
+from engine.printable import printable_json
+from replay.arguments import Verbs
+from replay.invocation import Question
+from replay.log.labels import FEW_EVENTS, Labeller, Labels
+from replay.log.log_set import full_codec
+from replay.log.reader import LogReader
+from replay.log.timeline import Filter, timeline
+from replay.output import render
+from replay.output.local_time import LocalTime
+from replay.output.to_plain import record
+
+FOLLOW_S = 0.25
+
+
+def add(verbs: Verbs) -> None:
+    examples = "log web\nlog --since 'last night' --until 'last night'\nlog -n 20 -f\nlog --actor carol --since today"
+    verb = verbs.add("log", "what happened, one event per line", question=_log, examples=examples, moments=True)
+    verb.add_argument("word", nargs="?", default="", metavar="OBJECT", help="a name, an id, or its beginning")
+    verb.add_argument("-a", "--all", action="store_true", help="also the engine's bookkeeping, with positions and ids")
+    verb.add_argument("--object", default="", metavar="OBJECT", help="the same as the argument")
+    verb.add_argument("--actor", default="", metavar="TEXT", help="only events by this person or program: carol, uid=0")
+    verb.add_argument("--correlation", default="", metavar="ID", help="only the results of one request")
+    verb.add_argument("--name", default="", metavar="PATTERN", help="only events with this name: 'container.*'")
+    verb.add_argument("--since", default="", metavar="MOMENT", help="only events from then on")
+    verb.add_argument("--until", default="", metavar="MOMENT", help="only events until then")
+    verb.add_argument("-n", "--limit", type=int, default=0, metavar="N", help="print only the last N")
+    verb.add_argument("-f", "--follow", action="store_true", help="keep printing new events")
+
+
+def _log(question: Question) -> int:
+    arguments = question.arguments
+    word = arguments.object or arguments.word
+    stream = question.in_any_log(lambda one: one.stream(word)) if word else ""
+    parts = [_Part(one, stream) for one in question.each]
+    _print(parts, [part.past() for part in parts], arguments.limit)
+    codec = full_codec()
+    while arguments.follow:
+        sys.stdout.flush()
+        time.sleep(FOLLOW_S)
+        with contextlib.ExitStack() as stack:
+            # The files are opened again each time: the engine may be restarted, and may leave its swarm.
+            parts = [part for part in parts if part is parts[0] or part.path.exists()]
+            _print(parts, [part.news(stack.enter_context(LogReader(part.path, codec))) for part in parts])
+    return 0
+
+
+def _print(parts: Sequence[_Part], events: Sequence[Iterable[Recorded]], limit: int = 0) -> None:
+    pairs = (zip(repeat(part), own) for part, own in zip(parts, events, strict=True))
+    merged = heapq.merge(*pairs, key=lambda pair: pair[1].time_ns)
+    for part, recorded in deque(merged, maxlen=limit) if limit > 0 else merged:
+        part.tell(recorded)
+
+
+class _Part:
+    """The lines of one log."""
+
+    def __init__(self, question: Question, stream: str) -> None:
+        arguments = question.arguments
+        self._question, self.path = question, question.reader.path
+        first, self._last = question.first(arguments.since), question.last(arguments.until)
+        self._wanted = Filter(
+            stream=stream,
+            actor=arguments.actor,
+            correlation=arguments.correlation,
+            name=arguments.name,
+            brief=not (arguments.all or arguments.json or arguments.name or arguments.correlation),
+            first=first,
+            last=self._last,
+        )
+        few = bool(stream or arguments.limit or arguments.json) or self._last - first < FEW_EVENTS
+        self._names: Labeller = Labels(question.reader) if few else question.world(tolerant=True)
+        self._where = question.name and question.name.ljust(max(len(one.name) for one in question.sources) + 2)
+
+    def past(self) -> Iterator[Recorded]:
+        return timeline(self._question.reader, self._wanted, limit=self._question.arguments.limit)
+
+    def news(self, reader: LogReader) -> Iterator[Recorded]:
+        after, self._last, self._names = self._last, reader.head, Labels(reader)
+        return filter(self._wanted.matches, reader.events(after=after, upto=self._last))
+
+    def tell(self, recorded: Recorded) -> None:
+        question = self._question
+        if question.arguments.json:
+            sys.stdout.write(printable_json(json.dumps(question.marked(record(recorded)), ensure_ascii=False)) + "\n")
+        elif question.arguments.all:
+            render.log_line(question.out, recorded, self._names, self._where)
+        else:
+            render.brief_line(question.out, recorded, self._names, LocalTime(question.clock.now_ns()), self._where)

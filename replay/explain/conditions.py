@@ -1,0 +1,42 @@
+"""The conditions of an engine (docs/health.md), as failures for `replay why` and for the report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from engine.aggregates.decider import Recorded
+from engine.aggregates.system.conditions import HOST, ConditionCleared, ConditionRaised
+from replay.explain.failures import Failure
+from replay.log.reader import LogReader
+from replay.output.local_time import LocalTime
+
+CLEARED_MAX = 10
+"""Conditions that come and go must not push the failures of containers out of the list."""
+
+
+def condition_failures(reader: LogReader, first: int, last: int) -> Iterator[Failure]:
+    """Yield the conditions that still held at the position `last`, and those that were cleared from `first` on."""
+    raised: dict[str, Recorded] = {}
+    cleared: list[tuple[Recorded, Recorded]] = []
+    for recorded in reader.history(f"conditions:{HOST}", upto=last):
+        if isinstance(recorded.event, ConditionRaised):
+            raised[recorded.event.condition.key] = recorded
+        elif isinstance(recorded.event, ConditionCleared):
+            start = raised.pop(recorded.event.condition.key, None)
+            if start is not None and recorded.position >= first:
+                cleared.append((start, recorded))
+    for start, end in cleared[-CLEARED_MAX:]:
+        yield _failure(start, end)
+    for start in raised.values():
+        yield _failure(start, None)
+
+
+def _failure(start: Recorded, end: Recorded | None) -> Failure:
+    assert isinstance(start.event, ConditionRaised), "it begins a condition"
+    condition = start.event.condition
+    cause = condition.cause[:1].upper() + condition.cause[1:]
+    if end is None:
+        text = f"{cause}. This has not ended. {condition.remedy}"
+    else:
+        text = f"{cause}. This ended {LocalTime(end.time_ns, yesterday=False).at(end.time_ns)}."
+    return Failure(position=start.position, time_ms=start.time_ns / 1e6, since_ms=condition.since / 1e6, text=text)

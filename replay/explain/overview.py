@@ -1,0 +1,33 @@
+"""The failures in any kind of log, for `replay why` without an object and for the report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from engine.aggregates.decider import Recorded
+from replay.explain.conditions import condition_failures
+from replay.explain.container import network_name
+from replay.explain.failures import Failure, failures
+from replay.log.log_end import end_of
+from replay.log.log_set import Source
+from replay.log.reader import LogReader
+from replay.output.local_time import LocalTime
+from replay.swarm.quorum import outages
+from replay.swarm.why import SwarmStories
+from replay.swarm.why_task import TaskStories
+
+
+def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[Recorded]) -> tuple[Failure, ...]:
+    """Return the failures among consecutive events of one of the logs, newest first."""
+    if events and reader.is_of_cluster:
+        swarm = SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
+        found = (*swarm.failures(events), *TaskStories(swarm).failures(events))
+        return tuple(sorted(found, key=lambda failure: -failure.position))
+    first, last = (events[0].position, events[-1].position) if events else (reader.head + 1, reader.head)
+    own = (
+        *failures(reader, events, partial(network_name, reader), log_end=end_of(reader)),
+        *outages(events),
+        *condition_failures(reader, first, last),
+    )
+    return tuple(sorted(own, key=lambda failure: -failure.time_ms))

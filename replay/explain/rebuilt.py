@@ -1,0 +1,224 @@
+"""`replay why-rebuilt [BUILD [STEP]]`: why a build repeated steps that an earlier one had done.
+
+A step uses the cache if its key is known, so the parts of keys are compared: the operation, and what the step read.
+Owns which earlier step is compared, and the reason as a sentence. Does not know: how it is printed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import msgspec
+
+from engine.aggregates.builder.build import (
+    BuildCancelled,
+    BuildFailed,
+    BuildFilesChanged,
+    BuildStarted,
+    BuildStepDone,
+    BuildStepStarted,
+    ChangedFiles,
+    Step,
+)
+from engine.aggregates.builder.cache import ResultsDiscarded
+from engine.gocompat import regexp
+from engine.llb.keys import COMMAND, Key, identity
+from replay.log.reader import LogReader
+from replay.log.world import NotFoundError, familiar
+
+_PLACE = regexp.compile(r"^\[([^\]]*)\] ")
+_NETWORK = "network "
+_LINK = "LINK "
+"""The second half of `COPY --link`, which does no work."""
+_NAMES_SHOWN = 5
+
+
+class Reason(msgspec.Struct, frozen=True, kw_only=True):
+    """Why a step ran. step: its name for users."""
+
+    step: str
+    why: str
+    duration_ns: int = 0
+
+
+class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
+    """A build: the steps that ran, with their reasons, and the number of steps from the cache. error: why it
+    has not finished, or ""."""
+
+    build_id: str
+    names: tuple[str, ...]
+    at: int
+    done: tuple[Reason, ...]
+    found: int
+    error: str = ""
+
+
+class _Build:
+    def __init__(self, build_id: str, names: Sequence[str], at: int) -> None:
+        self.build_id = build_id
+        self.names = tuple(map(familiar, names))
+        self.at = self.last_step_at = at
+        self.steps: list[tuple[Step, bool]] = []
+        """With whether it came from the cache."""
+        self.changed: list[ChangedFiles] = []
+        self.lost: dict[str, str] = {}
+        """Why an earlier run of a step has left no result, by key."""
+        self.error = ""
+
+
+class _History:
+    """All builds, oldest first."""
+
+    def __init__(self, reader: LogReader) -> None:
+        builds: dict[str, _Build] = {}
+        lost: dict[str, str] = {}
+        key_of: dict[str, str] = {}
+        for recorded in reader.events(kinds=("build", "build_cache")):
+            match recorded.event:
+                case BuildStarted() as event:
+                    builds[recorded.key] = _Build(recorded.key, event.names, event.at)
+                case BuildFilesChanged() as event:
+                    builds[recorded.key].changed.append(event.files)
+                case BuildStepStarted() as event:
+                    builds[recorded.key].lost[event.key] = lost.get(event.key, "")
+                    lost[event.key] = f"it failed or was interrupted in build {recorded.key[:12]}"
+                case BuildFailed(error=error) | BuildCancelled(why=error):
+                    builds[recorded.key].error = error
+                case BuildStepDone() as event:
+                    builds[recorded.key].steps.append((event.step, event.found or bool(event.step.made_at)))
+                    builds[recorded.key].last_step_at = event.at
+                    lost.pop(event.step.key, None)
+                    key_of |= dict.fromkeys(event.step.parts, event.step.key)
+                case ResultsDiscarded() as event:
+                    why = f"its result was removed: {event.why} (by {recorded.cause.actor}, @{recorded.position})"
+                    lost |= {key_of[part]: why for part in event.parts if part in key_of}
+        self.builds = list(builds.values())
+
+    def find(self, word: str) -> int:
+        """Return the index of a build by its id, a part of it, or an image's name; "" is the last one."""
+        for index in range(len(self.builds) - 1, -1, -1):
+            build = self.builds[index]
+            names = {*build.names, *(name.removesuffix(":latest") for name in build.names)}
+            if (build.steps or build.error) and (build.build_id.startswith(word) or word in names):
+                return index
+        raise NotFoundError(f"the log has no build {word!r} with steps" if word else "the log has no build with steps")
+
+
+def why_rebuilt(reader: LogReader, word: str = "", step: str = "") -> Rebuilt:
+    """step: part of its name; "" for all that ran. Raises NotFoundError."""
+    history = _History(reader)
+    index = history.find(word)
+    build, earlier = history.builds[index], history.builds[:index]
+    steps = [(one, is_found) for one, is_found in build.steps if not _text(one).startswith(_LINK)]
+    done = [one for one, is_found in steps if not is_found and step.lower() in one.name.lower()]
+    if step and not done:
+        found = next((one for one, _ in build.steps if step.lower() in one.name.lower()), None)
+        raise NotFoundError(f"{found.name} was not done again" if found else f"the build has no step {step!r}")
+    return Rebuilt(
+        build_id=build.build_id,
+        names=build.names,
+        at=build.at,
+        done=tuple(Reason(step=one.name, why=_why(one, build, earlier), duration_ns=one.duration_ns) for one in done),
+        found=sum(is_found for _, is_found in steps),
+        error=build.error,
+    )
+
+
+def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
+    if step.run:
+        return "--no-cache was given"
+    if build.lost.get(step.key):
+        return build.lost[step.key]
+    if any(step.key == one.key for other in earlier for one, _ in other.steps):
+        return "its result is gone: its base image was removed, or it was in an imported cache"
+    related = [other for other in earlier if set(other.names) & set(build.names)]
+    for candidates in (related, earlier):
+        before = _last(candidates, lambda one: _text(one) == _text(step))
+        if before is not None:
+            return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
+    before = _last(related, lambda one: _place(one) == _place(step) != "")
+    # A name shows the values of variables, so the same instruction may have had another one.
+    if before is not None and before[0].settings.get(COMMAND) == step.settings.get(COMMAND, ""):
+        return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
+    if before is not None:
+        return f"the instruction is new; at its place was `{_text(before[0])}`"
+    return "no build had this step before"
+
+
+def _differences(before: Step, then: _Build, step: Step, build: _Build, earlier: Sequence[_Build]) -> Iterator[str]:
+    """Yield the differences from an earlier build."""
+    if before.operation != step.operation:
+        yield _settings(before, step) or "a variable, an argument, its user, its directory or an option has changed"
+    if len(before.inputs) != len(step.inputs):
+        networks = [next((one for one in each.inputs if one.startswith(_NETWORK)), "") for each in (before, step)]
+        yield "its network has changed" if networks[0] != networks[1] else "it reads from other stages"
+        return
+    # Builds that ran beside that one, such as the other services of a Compose file, sent the files that it had.
+    since = [*(each for each in earlier[earlier.index(then) + 1 :] if each.at >= then.last_step_at), build]
+    for index, (was, now) in enumerate(zip(before.inputs, step.inputs, strict=True)):
+        if was == now:
+            continue
+        if now.startswith(_NETWORK):
+            yield "its network has changed"
+        elif index < len(step.files) and step.files[index]:
+            yield _files(step.files[index].split(" "), step, since)
+        else:
+            below = next((one for one, _ in build.steps if now in _identities(one)), None)
+            yield f"it depends on `{below.name}`, which has changed" if below else "its base image has changed"
+
+
+def _settings(before: Step, step: Step) -> str:
+    """Name the variables and settings that differ; "" if none does, or if a step has none."""
+    was, now = before.settings, step.settings
+    names = [name for name in {**was, **now} if was and now and was.get(name) != now.get(name)]
+    return f"{', '.join(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
+
+
+def _identities(step: Step) -> Iterator[str]:
+    return (identity(Key(step.key), output, step.run) for output in range(len(step.outputs) or 1))
+
+
+def _files(read: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
+    """Return the files that the client sent again and that the step reads. Only names of files that were sent before
+    are known."""
+    if stage := regexp.search(r"--from=(\S+)", step.name):
+        return f"what it copies from {stage[1]} has changed: {', '.join(read)}"
+    changed = [files for build in since for files in build.changed]
+    folders = tuple(path.strip("/") for path in read)
+    names = list(dict.fromkeys(name for files in changed for name in files.names if _is_below(name, folders)))
+    if not names:
+        return "files that it reads have changed"
+    more = len(names) - _NAMES_SHOWN
+    all_told = all(len(files.names) == files.count for files in changed)
+    rest = f" and {more} more" if more > 0 and all_told else " and more" if more > 0 or not all_told else ""
+    return f"files that it reads have changed: {', '.join(names[:_NAMES_SHOWN])}{rest}"
+
+
+def _is_below(name: str, folders: Sequence[str]) -> bool:
+    """A pattern may match anything below the directory with which it begins."""
+    for folder in folders:
+        wild = regexp.search(r"[*?\[]", folder)
+        if wild is not None and name.startswith(folder[: wild.start()]):
+            return True
+        if not folder or name == folder or name.startswith(f"{folder}/"):
+            return True
+    return False
+
+
+def _last(builds: Sequence[_Build], fits: Callable[[Step], bool]) -> tuple[Step, _Build] | None:
+    for build in reversed(builds):
+        for step, _ in reversed(build.steps):
+            if fits(step):
+                return step, build
+    return None
+
+
+def _text(step: Step) -> str:
+    """Return the name without its number, which changes with other steps."""
+    return _PLACE.sub("", step.name)
+
+
+def _place(step: Step) -> str:
+    """Return its stage and number."""
+    found = _PLACE.match(step.name)
+    return found[1].partition("/")[0] if found else ""

@@ -1,0 +1,80 @@
+"""Explains refused requests: a `docker run` that made no container, and what authorization denied."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.decider import Recorded
+from engine.aggregates.image.transfer import TransferBegun, TransferFailed
+from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal, RequestRefused
+from engine.gocompat import regexp
+from replay.output.local_time import LocalTime
+from replay.output.people import as_sentences, person
+from replay.output.to_plain import with_short_ids
+
+KINDS = ("refusal", "container", "transfer")
+"""The aggregates whose events `refused` reads."""
+_NAME_TAKEN = regexp.compile(r'Conflict\. The container name .* by container "([0-9a-f]{12})')
+_NO_IMAGE = "No such image"
+
+
+class Refused(msgspec.Struct, kw_only=True):
+    """The same refusal of the same person, once or repeatedly. pull_error: why the missing image was not pulled."""
+
+    refusal: Refusal
+    first: Recorded
+    last: Recorded
+    count: int = 0
+    pull_error: str = ""
+
+    def sentence(self, times: LocalTime) -> str:
+        """`carol could not create web at 03:12:04 CET: container 4f5e2a01bc9d has that name.`"""
+        who, when = person(self.last.cause.actor), times.at(self.last.time_ns)
+        why = reason(self.refusal) + (f", and its pull failed: {self.pull_error}" if self.pull_error else "")
+        again = f" That happened {self.count} times since {times.since(self.first.time_ns)}." if self.count > 1 else ""
+        return as_sentences(f"{who} {attempt(self.refusal)} {when}: {why}.{again}")
+
+
+def attempt(refusal: Refusal) -> str:
+    """Return `could not create web` or `was denied container.stop of web`."""
+    if refusal.action == CREATE_CONTAINER and not refusal.denied:
+        return f"could not create {refusal.subject or f'a container from {refusal.image}'}"
+    return f"was denied {refusal.action}" + (f" of {with_short_ids(refusal.subject)}" if refusal.subject else "")
+
+
+def reason(refusal: Refusal) -> str:
+    """Return the message, with plain words for the most common ones."""
+    if taken := _NAME_TAKEN.match(refusal.message):
+        return f"container {taken[1]} has that name"
+    if refusal.message.startswith(_NO_IMAGE):
+        return f"the image {refusal.image} is not on the host"
+    return with_short_ids(refusal.message).removeprefix("authorization denied: ").rstrip(".")
+
+
+def refused(events: Iterable[Recorded]) -> list[Refused]:
+    """Return the refusals among consecutive events, oldest first. A creation that succeeded later is left out: `docker
+    run` learns that it has to pull an image by being refused."""
+    found: dict[tuple[str, Refusal], Refused] = {}
+    creations: dict[tuple[str, str], list[tuple[str, Refusal]]] = {}
+    pulling: dict[str, Refused] = {}
+    for recorded in events:
+        match recorded.event:
+            case RequestRefused(refusal=refusal, unrecorded=unrecorded):
+                key = person(recorded.cause.actor), refusal
+                same = found.setdefault(key, Refused(refusal=refusal, first=recorded, last=recorded))
+                same.last, same.count = recorded, same.count + 1 + unrecorded
+                if not refusal.denied:
+                    creations.setdefault((refusal.subject, "" if refusal.subject else refusal.image), []).append(key)
+                if refusal.message.startswith(_NO_IMAGE):
+                    pulling[recorded.cause.actor] = same
+            case TransferBegun() if recorded.cause.actor in pulling:
+                pulling[recorded.stream] = pulling.pop(recorded.cause.actor)
+            case TransferFailed(error=error) if recorded.stream in pulling:
+                pulling.pop(recorded.stream).pull_error = error.rstrip(".")
+            case ContainerCreated(name=name, config=config):
+                for key in (*creations.pop((name, ""), ()), *creations.pop(("", config.image), ())):
+                    found.pop(key, None)
+    return sorted(found.values(), key=lambda each: each.last.position)

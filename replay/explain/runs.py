@@ -1,0 +1,191 @@
+"""Divides a container's events into runs: how each began, what was requested, and how it ended. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from engine.aggregates.container import events as c
+from engine.aggregates.container.decide import DECIDER
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Event, Recorded
+from replay.log.reader import UnknownEvent
+from replay.output.people import is_person
+
+LONG_RUN_NS = 600 * 10**9
+"""A container that fails after such a run is not in a restart loop."""
+
+
+RECORDED_WITHIN_NS = 10**9
+"""A running engine records an end within this time."""
+
+
+class Run(msgspec.Struct, frozen=True, kw_only=True):
+    """The events from one start to the next. state: the container's state just before the exit, or its current
+    state."""
+
+    events: tuple[Recorded, ...]
+    state: ContainerState
+
+    @property
+    def request(self) -> Recorded:
+        return self.events[0]
+
+    def last(self, *kinds: type[Event]) -> Recorded | None:
+        """Return the latest event of these types."""
+        return next((one for one in reversed(self.events) if isinstance(one.event, kinds)), None)
+
+    @property
+    def exit(self) -> Recorded | None:
+        return self.last(c.ContainerExited)
+
+    @property
+    def exited(self) -> c.ContainerExited | None:
+        """The event in `exit`."""
+        event = self.exit.event if self.exit is not None else None
+        return event if isinstance(event, c.ContainerExited) else None
+
+    @property
+    def failed_start(self) -> Recorded | None:
+        return self.last(c.ContainerStartFailed)
+
+    @property
+    def end(self) -> Recorded | None:
+        """The exit, or the failed start."""
+        return self.exit or self.failed_start
+
+    @property
+    def ended_at(self) -> int:
+        """The time (ns) of the end, 0 without one. It is the time that `replay log` prints, unless the end was recorded
+        much later because no engine ran."""
+        if self.end is None or not isinstance(self.end.event, c.ContainerExited | c.ContainerStartFailed):
+            return 0
+        recorded, at = self.end.time_ns, self.end.event.at
+        return recorded if 0 <= recorded - at < RECORDED_WITHIN_NS else at
+
+    @property
+    def length_ns(self) -> int:
+        """The time that the process ran; 0 if it has not ended or never started."""
+        return 0 if self.exited is None else max(0, self.exited.at - self.state.started_at)
+
+    @property
+    def before_end(self) -> tuple[Recorded, ...]:
+        end = self.end
+        return self.events if end is None else tuple(one for one in self.events if one.position < end.position)
+
+    @property
+    def restart(self) -> Recorded | None:
+        """The start that the restart policy scheduled after this run. A restart by a person is not one."""
+        found = self.last(c.ContainerRestartScheduled)
+        if found is None or not isinstance(found.event, c.ContainerRestartScheduled):
+            return None
+        return found if found.event.restart_count else None
+
+
+class Past(msgspec.Struct, frozen=True, kw_only=True):
+    """All runs of a container, oldest first, and its current state."""
+
+    own: tuple[Recorded, ...]
+    runs: tuple[Run, ...]
+    state: ContainerState
+
+    @property
+    def restarts(self) -> tuple[Run, ...]:
+        """The latest consecutive runs that the restart policy followed with another run. A start by a person or a long
+        run ends the series."""
+        found: list[Run] = []
+        following: Run | None = None
+        for run in reversed(self.runs):
+            if run.restart is not None and (following is None or not is_person(following.request.cause.actor)):
+                if run.length_ns > LONG_RUN_NS:
+                    return tuple(reversed(found)) or (run,)
+                found.append(run)
+            elif following is not None:
+                break
+            following = run
+        return tuple(reversed(found))
+
+
+def past_of(own: Sequence[Recorded]) -> Past:
+    """Divide a container's own events into runs. Raises AssertionError if they contradict each other."""
+    state = DECIDER.initial(own[0].key)
+    runs: list[Run] = []
+    events: list[Recorded] = []
+    before_end = state
+
+    def close() -> None:
+        if events:
+            runs.append(Run(events=tuple(events), state=before_end))
+
+    for recorded in own:
+        if isinstance(recorded.event, c.ContainerStartRequested):
+            close()
+            events = []
+        if not isinstance(recorded.event, UnknownEvent):
+            following = DECIDER.evolve(state, recorded.event)
+            ended = isinstance(recorded.event, c.ContainerExited | c.ContainerStartFailed)
+            before_end = state if ended else following if state.alive or following.starting else before_end
+            state = following
+        if events or isinstance(recorded.event, c.ContainerStartRequested):
+            events.append(recorded)
+    close()
+    return Past(own=tuple(own), runs=tuple(runs), state=state)
+
+
+def asked_to_end(run: Run) -> Recorded | None:
+    """Return the request that caused the exit: a person's, or that of an engine that stopped. A plain signal counts if
+    the process ended by it, or soon after it."""
+    exited = run.exited
+    if exited is None:
+        return None
+    found = None
+    for recorded in run.before_end:
+        match recorded.event:
+            case c.ContainerStopRequested():
+                found = recorded
+            case c.ContainerRemoveRequested(auto=False):
+                found = recorded
+            case c.ContainerCheckpointRequested(exits=True):
+                found = found or recorded
+            case c.ContainerCheckpointFailed() if found and isinstance(found.event, c.ContainerCheckpointRequested):
+                found = None
+            case c.ContainerKillRequested() as event if is_person(recorded.cause.actor):
+                if event.ends or _ended_by(event, recorded, exited):
+                    found = recorded
+    return found
+
+
+SOON_NS = 30 * 10**9
+"""An exit within this time after a stop signal is a result of the signal."""
+AT_ONCE_NS = 2 * 10**9
+"""The same for other signals."""
+
+
+def _ended_by(signal: c.ContainerKillRequested, recorded: Recorded, exited: c.ContainerExited) -> bool:
+    if signal.signal in (exited.signal, exited.exit_code - 128):
+        return True
+    return exited.at - recorded.time_ns <= (SOON_NS if signal.by_user else AT_ONCE_NS)
+
+
+def unhealthy_since(run: Run) -> Recorded | None:
+    """Return the report that made the container unhealthy, if it was still unhealthy at the end of the run."""
+    since = None
+    for recorded in run.before_end:
+        if isinstance(recorded.event, c.ContainerHealthReported):
+            bad = recorded.event.status.value == "unhealthy"
+            since = (since or recorded) if bad else None
+    return since
+
+
+def disconnections(run: Run) -> Iterator[Recorded]:
+    """Yield the disconnections by people from networks that the container has not rejoined."""
+    left: dict[str, Recorded] = {}
+    for recorded in run.before_end:
+        match recorded.event:
+            case c.ContainerDisconnectRequested() | c.ContainerDisconnected():
+                if is_person(recorded.cause.actor):
+                    left.setdefault(recorded.event.network_id, recorded)
+            case c.ContainerConnected():
+                left.pop(recorded.event.attachment.network_id, None)
+    yield from left.values()

@@ -1,0 +1,76 @@
+"""Translates Docker's errors of a container's start into plain sentences. Pure.
+
+A table has the common errors. Others are shown unchanged, without the names of the programs that passed them on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from engine.gocompat import regexp
+from replay.output.event_sentences import exit_words
+
+PortHolder = Callable[[int], str]
+"""Returns the name of the container that had a port of the host, or ""."""
+
+_PREAMBLE = regexp.compile(
+    r"^(?:(?:failed to create task for container|failed to create shim task|OCI runtime create failed|"
+    r"runc create failed|unable to start container process|error during container init|"
+    r"failed to set up container networking|"
+    r"driver failed programming external connectivity on endpoint [^:]*): )+"
+)
+_PORT_TAKEN = regexp.compile(r"Bind for \S+?:(\d+) failed: port is already allocated")
+_COMMAND = regexp.compile(r'exec: "(?P<command>[^"]*)"')
+_PLAIN: tuple[tuple[regexp.Pattern, str], ...] = tuple(
+    (regexp.compile(f"(?i){pattern}"), words)
+    for pattern, words in (
+        (
+            r"failed to bind host port for \S+?:(\d+):\S+: address already in use",
+            "port {1} of the host is in use by a program outside the engine",
+        ),
+        (r"bind source path does not exist: (.+)", "{1}, which it mounts, is not on the host"),
+        (r"unable to find user ([^:]+): no matching entries.*", "its image has no user {1}"),
+        (r"unable to find group ([^:]+): no matching entries.*", "its image has no group {1}"),
+        (r"Address already in use", "another container has the address that it asks for"),
+        (
+            r"network [0-9a-f]{64} has no bridge",
+            r"the bridge of its network is missing on the host (`ishmaeld doctor --repair` creates it again)",
+        ),
+        (r"network (\S+) not found", "its network {1} does not exist any more"),
+        (
+            r"cannot join network namespace of a non running container: container (\S+) is \w+",
+            "it uses the network of container {1}, which is not running",
+        ),
+        (
+            r"cannot link to a non running container: /?(\S+) AS .*",
+            "it is linked to container {1}, which is not running",
+        ),
+        (r"error gathering device information while adding custom device \"([^\"]+)\".*", "the host has no device {1}"),
+        (r"failed to initialize logging driver: (.*)", "its log could not be opened: {1}"),
+        (r"failed to mount local volume: mount (.*?), flags.*: (.*)", "its volume could not be mounted ({1}): {2}"),
+        (r"chdir to cwd \(\"([^\"]+)\"\).*?failed: ([^:]+).*", "its working directory {1} can not be used: {2}"),
+    )
+)
+
+
+def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: "", port_program: str = "") -> str:
+    """Return why a start failed, to follow "could not be started: ". port_program: see ContainerStartFailed."""
+    error = stripped(error)
+    taken, command = _PORT_TAKEN.search(error), _COMMAND.search(error)
+    if taken is not None:
+        holder = port_holder(int(taken[1]))
+        return f"port {taken[1]} of the host is in use by {f'container {holder}' if holder else 'another container'}"
+    if command is not None and code == 127:
+        return f"its command {command['command']!r} is not in the image"
+    if command is not None and code == 126:
+        return f"its command {command['command']!r} can not be executed"
+    for pattern, words in _PLAIN:
+        found = pattern.search(error)
+        if found is not None:
+            return words.format("", *found.groups()) + (f", {port_program}" if port_program else "")
+    return error or f"exit code {exit_words(code)}"
+
+
+def stripped(error: str) -> str:
+    """Remove the names of the programs that passed an error on."""
+    return _PREAMBLE.sub("", error).strip().rstrip(".")

@@ -1,0 +1,1 @@
+"""Finds, reads and folds log files, without an engine."""

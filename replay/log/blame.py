@@ -1,0 +1,144 @@
+"""The successive states of one object, for `blame` and `bisect`.
+
+`blame OBJECT [FIELD]`: the event behind the value of each field. `bisect OBJECT PREDICATE`: the first event after which
+a condition was true. Both fold only one stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.decider import Decider, Recorded
+from engine.gocompat import regexp
+from engine.gocompat.regexp_limits import compiled
+from replay.cli.diff import fields_between
+from replay.log.reader import UnknownEvent
+from replay.output.people import is_person
+from replay.output.to_plain import plain
+
+
+class PredicateError(ValueError):
+    """The condition is invalid."""
+
+
+class Life(msgspec.Struct, frozen=True, kw_only=True):
+    """An event and the resulting plain state. gone: the object has ended with it."""
+
+    recorded: Recorded
+    state: dict[str, Any]
+    gone: bool
+
+
+class Blamed(msgspec.Struct, frozen=True, kw_only=True):
+    """A field, its value, and the event that set it. actor: who asked for it, also if the engine carried it out."""
+
+    path: str
+    value: Any
+    recorded: Recorded
+    actor: str
+
+
+Predicate = Callable[[Life], bool]
+
+
+def lives(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[Life]:
+    """Yield the states of one stream, in order. Unknown events change nothing."""
+    state: Any = None
+    for recorded in history:
+        if state is None:
+            state = decider.initial(recorded.key)
+        if not isinstance(recorded.event, UnknownEvent):
+            state = decider.evolve(state, recorded.event)
+        yield Life(recorded=recorded, state=plain(state), gone=decider.terminal(state))
+
+
+def blame(story: Iterable[Life], field: str = "") -> list[Blamed]:
+    """Return every field with a value, or those at and below one path, by path. If the length of a list changes, the
+    whole list is attributed to that event."""
+    before: dict[str, Any] = {}
+    blamed: dict[str, Recorded] = {}
+    people: dict[str, str] = {}
+    """By correlation: the outcome of a request is recorded by the engine."""
+    for life in story:
+        if is_person(life.recorded.cause.actor):
+            people.setdefault(life.recorded.cause.correlation, life.recorded.cause.actor)
+        for change in fields_between(before, life.state):
+            for path in [path for path in blamed if path.startswith(f"{change.path}.")]:
+                del blamed[path]  # the earlier fields below it are gone
+            for path, _ in _leaves(change.path, change.after):
+                blamed[path] = life.recorded
+        before = life.state
+    return [
+        Blamed(
+            path=path,
+            value=value,
+            recorded=blamed[path],
+            actor=people.get(blamed[path].cause.correlation, blamed[path].cause.actor),
+        )
+        for path, value in _leaves("", before)
+        if path in blamed and value not in (None, "", [], {}) and _is_below(path, field)
+    ]
+
+
+def _leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield places without a map, and lists of plain values as a whole."""
+    if isinstance(value, dict) and value:
+        for key, item in sorted(value.items()):
+            yield from _leaves(f"{path}.{key}" if path else key, item)
+    elif isinstance(value, list) and any(isinstance(item, dict | list) for item in value):
+        for index, item in enumerate(value):
+            yield from _leaves(f"{path}.{index}", item)
+    else:
+        yield path, value
+
+
+def _is_below(path: str, field: str) -> bool:
+    path, field = path.lower(), field.lower()  # Docker's own names, such as host.Memory, have capitals.
+    return not field or path == field or path.startswith(f"{field}.")
+
+
+def predicate(text: str) -> Predicate:
+    """Parse `gone`, `FIELD` (has a value), `FIELD=VALUE`, `FIELD!=VALUE`, `FIELD~REGEX`; fields as `blame` prints them.
+    Raises PredicateError."""
+    if text == "gone":
+        return lambda life: life.gone
+    match = regexp.fullmatch(r"(?s)([\w.:/-]+)(?:(!=|=|~)(.*))?", text)
+    if match is None:
+        raise PredicateError(f"{text!r} is no predicate: gone, FIELD, FIELD=VALUE, FIELD!=VALUE or FIELD~REGEX")
+    path, operator, wanted = match[1], match[2], match[3]
+    if not operator:
+        return lambda life: _at(life.state, path) not in (None, "", [], {}, False, 0)
+    if operator == "~":
+        try:
+            pattern = compiled(wanted)
+        except regexp.PatternError as error:
+            raise PredicateError(f"{wanted!r} is no regular expression: {error}") from error
+        return lambda life: pattern.search(_text(_at(life.state, path))) is not None
+    return lambda life: (_text(_at(life.state, path)) == wanted) == (operator == "=")
+
+
+def _at(state: Any, path: str) -> Any:
+    """Return the value at a path; None if there is none."""
+    for part in path.split("."):
+        if isinstance(state, dict):
+            state = next((value for key, value in state.items() if key.lower() == part.lower()), None)
+        elif isinstance(state, list) and part.isdecimal() and int(part) < len(state):
+            state = state[int(part)]
+        else:
+            return None
+    return state
+
+
+def _text(value: Any) -> str:
+    """Return the value in the notation of predicates: true, 5, running, "" for a missing value."""
+    if value is None:
+        return ""
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+
+
+def bisect(story: Iterable[Life], holds: Predicate) -> Life | None:
+    """Return the first state for which the condition is true after it was false; None if there is none."""
+    return next((life for life in story if holds(life)), None)

@@ -1,0 +1,90 @@
+"""The logs of one question: those that were named, and the swarm's log that a manager keeps beside its own.
+
+Events of several logs are ordered by time. Positions of different logs are never compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm.membership import MembershipJoined
+from engine.aggregates.system.daemon import DaemonStarted
+from engine.aggregates.values.ids import short
+from engine.eventlog.codec import EventCodec, LogError
+from replay.log.find_log import LOG
+from replay.log.reader import LogReader
+
+SWARM = "swarm"
+CLUSTER_FOLDER = "cluster"
+
+
+class Source(NamedTuple):
+    """name: for users, `swarm` or a host; "" if there is no other log. node_id: of the node that wrote it, or ""."""
+
+    reader: LogReader
+    name: str = ""
+    node_id: str = ""
+
+
+def file_of(path: Path) -> Path:
+    """Return the log's file for it or its directory."""
+    with contextlib.suppress(PermissionError):  # reported when the log is opened
+        if path.is_dir():
+            return path / LOG
+    return path
+
+
+def swarm_log_beside(path: Path) -> Path | None:
+    """Return the swarm's log of the manager that has this log of its own."""
+    beside = path.parent / CLUSTER_FOLDER / LOG
+    with contextlib.suppress(PermissionError):
+        return beside if path.name == LOG and beside.exists() else None
+    return None
+
+
+def with_swarm_logs(paths: Sequence[Path]) -> list[Path]:
+    """Return the files, followed by the swarm's logs beside them, each once."""
+    found: dict[Path, Path] = {}
+    for path in (*paths, *filter(None, map(swarm_log_beside, paths))):
+        found.setdefault(path.resolve(), path)
+    return list(found.values())
+
+
+def full_codec() -> EventCodec:
+    return EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
+
+
+@contextlib.contextmanager
+def opened(paths: Sequence[Path]) -> Iterator[list[Source]]:
+    """Open logs; the first stays the first. Of several managers' copies of the swarm's log, the longest is read.
+    Raises LogError."""
+    codec = full_codec()
+    with contextlib.ExitStack() as stack:
+        readers = [stack.enter_context(LogReader(path, codec)) for path in with_swarm_logs(paths)]
+        copies = [reader for reader in readers if reader.is_of_cluster]
+        if copies:
+            longest = max(copies, key=lambda reader: reader.head)
+            for copy in copies:
+                if copy.event(copy.head) != longest.event(copy.head):
+                    raise LogError(f"{copy.path} and {longest.path} have different histories (see `replay verify`)")
+            readers = list(dict.fromkeys(longest if reader in copies else reader for reader in readers))
+        yield _named(readers) if readers[1:] else [Source(readers[0])]
+
+
+def _named(readers: Sequence[LogReader]) -> list[Source]:
+    sources = [Source(reader, SWARM) if reader.is_of_cluster else _of_node(reader) for reader in readers]
+    taken = Counter(source.name for source in sources)
+    return [
+        one._replace(name=f"{one.name}/{short(one.node_id) or number}") if taken[one.name] > 1 else one
+        for number, one in enumerate(sources, 1)
+    ]
+
+
+def _of_node(reader: LogReader) -> Source:
+    started, joined = reader.latest(DaemonStarted), reader.latest(MembershipJoined)
+    return Source(reader, (started.host_name if started else "") or "host", joined.node_id if joined else "")

@@ -1,0 +1,146 @@
+"""Parses moments: positions in the log, times, and durations before now.
+
+`@412` and `412` are positions, and `now` is the latest one. `03:00`, `yesterday`, `monday 14:30`, `2026-11-23T19:00`,
+`2026-11-23` and unix seconds are times, in the reader's time zone unless they name one. `10m ago`, `2 hours ago` and
+`1h30m` are before now. `last night` is a range, and valid only as a beginning or an end. A day without a time is its
+first moment, as in systemd.time(7).
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, time, timedelta, tzinfo
+
+import msgspec
+
+from engine.clock import Clock
+from engine.gocompat import regexp
+from replay.log.reader import LogReader
+
+SECOND_NS = 10**9
+_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+_UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6} | {unit: n * SECOND_NS for unit, n in _SECONDS.items()}
+_WORDS = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d", "week": "w"}
+_DURATION = regexp.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|µs|ms|s|m|h|d|w))+")
+_PART = regexp.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h|d|w)")
+_SPOKEN = regexp.compile(r"(?P<amount>\d+|an?) (?P<unit>sec|second|min|minute|hour|day|week)s? ago")
+_UNIX = regexp.compile(r"\d+(?:\.\d{1,9})?")
+_FRACTION = regexp.compile(r"\.(\d+)")
+_DAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_DAY_TIME = regexp.compile(
+    rf"(?P<day>today|yesterday|{'|'.join(_DAYS)})?(?:(?:^|,? (?:at )?)(?P<clock>\d{{1,2}}:\d\d(?::\d\d)?)"
+    r"(?P<fraction>\.\d{1,9})?)?"
+)
+NIGHT = time(18), time(6)
+"""The beginning and the end of `last night`."""
+EXAMPLES = "03:00, 'yesterday 14:30', 2026-11-23T19:00, '10m ago', or a position as @412"
+
+
+class MomentError(ValueError):
+    """The text is not a moment, or the moment is in the future."""
+
+
+class Moment(msgspec.Struct, frozen=True, kw_only=True):
+    """The state after `position`. time_ns: the requested time, or the time of the event at the position.
+    is_now: the text was `now`."""
+
+    position: int
+    time_ns: int
+    by_position: bool = False
+    is_now: bool = False
+
+
+def moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None = None) -> Moment:
+    """Return the last position at a moment. edge: 0 for the beginning of a range, 1 for its end. Raises MomentError."""
+    head = reader.head
+    text = text.strip()
+    if text in ("now", "head", "end"):
+        return Moment(position=head, time_ns=clock.now_ns(), is_now=True)
+    digits = text.removeprefix("@")
+    if digits.isdecimal() and (text.startswith("@") or int(digits) <= head):
+        return _at_position(int(digits), head, reader)
+    time_ns = parse_time(text, clock.now_ns(), edge=edge)
+    return Moment(position=reader.position_at(time_ns), time_ns=time_ns)
+
+
+def parse_time(text: str, now_ns: int, *, zone: tzinfo | None = None, edge: int | None = None) -> int:
+    """Return UTC nanoseconds. zone: None is the zone of the environment. edge: see `moment`. Raises MomentError."""
+    found = _back_from_now(text, now_ns)
+    if found is None:
+        found = _spoken(text.lower(), now_ns, zone, edge)
+    if found is None:
+        found = _written(text, zone)
+    if found - now_ns >= SECOND_NS:  # scripts may round up
+        raise MomentError(f"{text!r} is in the future")
+    return found
+
+
+def _back_from_now(text: str, now_ns: int) -> int | None:
+    """Parse `1h30m`, `10m ago` and `2 hours ago`."""
+    back = text.removesuffix("ago").strip()
+    if _DURATION.fullmatch(back):
+        return now_ns - sum(
+            int(float(amount) * _UNIT_NS[unit]) for amount, unit in (part.groups() for part in _PART.finditer(back))
+        )
+    spoken = _SPOKEN.fullmatch(text.lower())
+    if spoken is None:
+        return None
+    amount = int(spoken["amount"]) if spoken["amount"].isdecimal() else 1
+    return now_ns - amount * _UNIT_NS[_WORDS[spoken["unit"]]]
+
+
+def _spoken(text: str, now_ns: int, zone: tzinfo | None, edge: int | None) -> int | None:
+    """Parse `03:00` (the latest one), `yesterday`, `monday 14:30` and `last night`."""
+    now = datetime.fromtimestamp(now_ns // SECOND_NS, UTC).astimezone(zone)
+    today = now.date()
+    if text == "last night":
+        if edge is None:
+            raise MomentError(f"{text!r} is no single moment: say when, as in 'yesterday 23:00'")
+        night = datetime.combine(today if edge else today - timedelta(days=1), NIGHT[edge])
+        return min(_nanoseconds(night, zone), now_ns)
+    found = _DAY_TIME.fullmatch(text)
+    if found is None or not text:
+        return None
+    day, clock = found["day"], found["clock"]
+    back = 0
+    if day in _DAYS:
+        back = (today.weekday() - _DAYS.index(day)) % 7 or 7
+    elif day == "yesterday":
+        back = 1
+    try:
+        at = time.fromisoformat(clock.zfill(5 if clock.count(":") == 1 else 8)) if clock else time()
+    except ValueError as error:
+        raise MomentError(f"{clock!r} is no time of a day") from error
+    fraction = int((found["fraction"] or "")[1:].ljust(9, "0"))
+    when = datetime.combine(today - timedelta(days=back), at)
+    if not day and _nanoseconds(when, zone) + fraction > now_ns:
+        when -= timedelta(days=1)
+    return _nanoseconds(when, zone) + fraction
+
+
+def _written(text: str, zone: tzinfo | None) -> int:
+    """Parse unix seconds, or a date and time of ISO 8601. Raises MomentError."""
+    if _UNIX.fullmatch(text):
+        seconds, _, fraction = text.partition(".")
+        return int(seconds) * SECOND_NS + int(fraction.ljust(9, "0") or 0)
+    # datetime has only microseconds, so the nanoseconds are parsed separately.
+    fraction_match = _FRACTION.search(text)
+    fraction = fraction_match[1][:9].ljust(9, "0") if fraction_match else "0"
+    try:
+        parsed = datetime.fromisoformat(_FRACTION.sub("", text))
+    except ValueError as error:
+        raise MomentError(f"{text!r} is no moment: try {EXAMPLES}") from error
+    return _nanoseconds(parsed, zone) + int(fraction)
+
+
+def _nanoseconds(when: datetime, zone: tzinfo | None) -> int:
+    """Convert a time. Without a zone, it is in the reader's."""
+    if when.tzinfo is None:
+        when = when.replace(tzinfo=zone) if zone is not None else when.astimezone()
+    return int(when.timestamp()) * SECOND_NS
+
+
+def _at_position(position: int, head: int, reader: LogReader) -> Moment:
+    if position > head:
+        raise MomentError(f"position {position} is past the end of the log, which is {head}")
+    recorded = reader.event(position) if position else None
+    return Moment(position=position, time_ns=recorded.time_ns if recorded else 0, by_position=True)

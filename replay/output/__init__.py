@@ -1,0 +1,1 @@
+"""Formats events, objects and times for people and as JSON."""

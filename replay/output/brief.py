@@ -1,0 +1,54 @@
+"""The short form of `replay log`: what people did and what became of it, without the engine's bookkeeping."""
+
+from __future__ import annotations
+
+from engine.aggregates import volume
+from engine.aggregates.container import events as c
+from engine.aggregates.container import exec as x
+from engine.aggregates.decider import Recorded
+from engine.aggregates.image import transfer
+from engine.aggregates.network import grants, network
+from engine.aggregates.swarm.task import Phase, TaskRemoved, TaskReported
+from replay.output import event_sentences
+from replay.output.to_plain import with_short_ids
+from replay.swarm.event_sentences import BOOKKEEPING
+
+_PROBES_MAX = 10
+"""Further failed health checks in a row are left out."""
+_LEDGERS = frozenset({"name", "ports", "segment", "content", "cursor", "grants", "build_cache"})
+_BOOKKEEPING = (
+    c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
+    volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,
+    transfer.TransferDone, network.NetworkCreated, TaskRemoved, *BOOKKEEPING,
+    network.EndpointAssigned, network.PoolsAssigned,
+)  # fmt: skip
+
+
+def is_notable(recorded: Recorded) -> bool:
+    """Return whether an event says something that the events around it do not."""
+    match recorded.event:
+        case c.ContainerNoted(action=action):
+            return action not in ("attach", "detach", "resize", "top")
+        case c.ContainerStartRequested() | c.ContainerRemoveRequested():
+            return not recorded.cause.actor.startswith("reactor:")
+        case c.ContainerHealthReported(failing_streak=streak):
+            return streak <= _PROBES_MAX
+        case x.ExecCreated() | x.ExecExited() | grants.AnswerLost():
+            return True
+        case TaskReported(seen=seen):
+            return seen.phase in (Phase.PENDING, Phase.RUNNING)
+        case event:
+            return recorded.kind not in (*_LEDGERS, "exec") and not isinstance(event, _BOOKKEEPING)
+
+
+def sentence(recorded: Recorded) -> str:
+    """Like `words.sentence`, without numbers of runs and deadlines."""
+    match recorded.event:
+        case c.ContainerStartRequested():
+            return "asked to start"
+        case c.ContainerStopRequested(restart=restart):
+            return "asked to restart" if restart else "asked to stop"
+        case c.ContainerRestartScheduled(restart_count=0):
+            return "to be started again"
+        case _:
+            return with_short_ids(event_sentences.sentence(recorded))

@@ -1,0 +1,302 @@
+"""Describes events and actors as sentences.
+
+Owns: the wording. An event without its own sentence is described by its stored name and its fields, so that every event
+appears.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterable
+
+from engine.aggregates import plugin, volume
+from engine.aggregates.container import events as c
+from engine.aggregates.container import exec as x
+from engine.aggregates.decider import Event, Recorded
+from engine.aggregates.image import content, image, transfer
+from engine.aggregates.network import grants, network, ports
+from engine.aggregates.system import conditions, daemon, drift, names, segment
+from engine.aggregates.system.refusal import RequestRefused
+from engine.aggregates.values.ids import short
+from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from replay.explain.refusals import attempt, reason
+from replay.log.reader import name_of
+from replay.log.world import familiar
+from replay.output.people import PEER, process_of
+from replay.output.to_plain import clock_time, human_duration, payload, plain
+from replay.swarm.event_sentences import of_swarm
+
+VALUE_LENGTH_MAX = 60
+
+
+def actor(text: str) -> str:
+    """`uid 0 (root), logged in as carol, by /usr/bin/docker (pid 412)`; `the lifecycle reactor`; `TLS client carol`."""
+    peer = PEER.fullmatch(text)
+    if peer is not None:
+        name = f" ({peer['user']})" if peer["user"] else ""
+        login = f", logged in as {peer['login']}" if peer["login"] else ""
+        process = process_of(text)
+        return f"uid {peer['uid']}{name}{login}" + (f", by {process}" if process else "")
+    kind, _, rest = text.partition(":")
+    if kind == "reactor":
+        return f"the {rest} reactor"
+    if kind == "tls":
+        return f"TLS client {rest}"
+    return text
+
+
+def sentence(recorded: Recorded) -> str:
+    """Describe an event without its actor and time; the subject is the stream, which the user sees beside it."""
+    event = recorded.event
+    return (
+        _of_container(event)
+        or _of_plugins(event)
+        or _of_others(event)
+        or _of_engine(event)
+        or of_swarm(event)
+        or _of_any(event)
+    )
+
+
+def _of_container(event: Event) -> str:
+    match event:
+        case c.ContainerCreated():
+            return f"created as {event.name!r} from {event.config.image or short(event.image_id)}"
+        case c.ContainerVolumesFilled():
+            return "its volumes are filled from its image"
+        case c.ContainerFillFailed():
+            return f"its volumes could not be filled: {event.error}"
+        case c.ContainerStartRequested():
+            return f"asked to start (run {event.run})"
+        case c.ContainerStarted():
+            begun = f"started with pid {event.pid}" if event.pid else "started"
+            return ", ".join((begun, *map(_joined, event.endpoints), *_once(_published, event.ports)))
+        case c.ContainerStartFailed():
+            return f"failed to start with {event.exit_code}: {event.error}"
+        case c.ContainerStopRequested():
+            verb = "restart" if event.restart else "stop"
+            wait = f", SIGKILL {clock_time(event.deadline)}" if event.deadline else ", without a deadline"
+            return f"asked to {verb} with {signal_name(event.signal)}{wait}"
+        case c.ContainerKillRequested():
+            return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
+        case c.ContainerExited():
+            how = ", which was not observed" if event.lost else ", out of memory" if event.oom_killed else ""
+            return f"exited with {exit_words(event.exit_code)}{how}"
+        case c.ContainerKillOverdue():
+            return f"outlived SIGKILL: {event.blocked}"
+        case c.ContainerOutOfMemory():
+            return "out of memory: the kernel killed a process in it"
+        case c.ContainerCheckpointed():
+            return f"saved as checkpoint {event.checkpoint.name}"
+        case c.ContainerUpdateRequested():
+            return f"asked to update: {_settings(event)}"
+        case c.ContainerUpdated():
+            return f"updated: {_settings(event)}"
+        case c.ContainerStopped():
+            return "stopped, as asked" + (", to start again" if event.restart else "")
+        case c.ContainerRestartScheduled():
+            delay = human_duration(event.delay_ms * 1_000_000).lower()
+            return f"to be started again by its policy in {delay} (restart {event.restart_count})"
+        case c.ContainerHealthReported():
+            return f"found {event.status.value} (probe exit {event.last.exit_code}, streak {event.failing_streak})"
+        case c.ContainerNoted():
+            said = ", ".join(f"{key} {value}" for key, value in event.attributes.items())
+            return f"{event.action}{f' ({said})' if said else ''}, by a client"
+        case c.ContainerRenamed():
+            return f"renamed from {event.old_name!r} to {event.name!r}"
+        case c.ContainerUnlinked():
+            return f"no longer linked as {event.alias!r}"
+        case c.ContainerConnected():
+            return f"connected to network {event.attachment.network_id[:12]}"
+        case c.ContainerRemoveRequested():
+            how = "by --rm" if event.auto else "by force" if event.force else ""
+            return f"asked to be removed {how}".rstrip()
+        case c.ContainerRemoved():
+            return "removed"
+        case _:
+            return ""
+
+
+def _of_others(event: Event) -> str:
+    match event:
+        case x.ExecCreated():
+            return f"made for {event.entrypoint!r} in container {short(event.container_id)}"
+        case x.ExecStarted():
+            return f"started with pid {event.pid}"
+        case x.ExecExited():
+            return f"ended with {exit_words(event.exit_code)}" + (f": {event.error}" if event.error else "")
+        case image.ImageAdded():
+            return f"added{f' by {event.origin}' if event.origin else ''}, layers: {len(event.layers)}"
+        case image.ImageBuilt():
+            return f"made by the build {event.build}"
+        case image.ImageFetchedForBuild():
+            return f"fetched by a build as {familiar(event.base.reference)}"
+        case image.ImageTagged():
+            return f"tagged {familiar(event.reference)}"
+        case image.ImageUntagged():
+            return f"untagged {familiar(event.reference)}"
+        case image.ImageRemoved():
+            return f"removed, and with it {len(event.layers)} layers and {len(event.blobs)} blobs"
+        case content.ContentDiscarded():
+            return f"{len(event.blobs)} blobs and {len(event.layers)} layers discarded; {event.why}"
+        case names.NameReserved():
+            return f"given to {short(event.owner)}"
+        case names.NameReleased():
+            return "free again"
+        case network.NetworkCreateRequested():
+            subnets = ", ".join(pool.subnet for pool in event.settings.pools)
+            return f"asked for, driver {event.settings.driver}{', subnet ' * bool(subnets)}{subnets}"
+        case network.EndpointAllocated():
+            return f"address {_address(event.endpoint)} given to container {short(event.endpoint.container_id)}"
+        case network.EndpointReleased():
+            return f"address of container {short(event.container_id)} free again"
+        case ports.PortsReserved():
+            return f"reserved for container {short(event.container_id)}: {', '.join(_once(_port, event.ports))}"
+        case ports.PortsReleased():
+            return f"those of container {short(event.container_id)} free again"
+        case segment.SegmentRecorded():
+            return _of_segment(event)
+        case transfer.TransferBegun():
+            return f"{event.kind} begun{f' of {event.reference}' if event.reference else ''}"
+        case transfer.TransferFailed():
+            return f"failed: {event.error}"
+        case transfer.ContentLeased():
+            return f"leased {len(event.blobs)} blobs and {len(event.layers)} layers"
+        case transfer.TransferInterrupted():
+            return f"interrupted: {event.error}; what it has leased is kept until {clock_time(event.kept_until)}"
+        case transfer.LeaseReleased():
+            return f"lease released: {event.reason}"
+        case volume.VolumeCreated():
+            return "made" + (", without a name of its own" if event.anonymous else "")
+        case volume.VolumeReferenced():
+            return f"used by container {short(event.container_id)}"
+        case volume.VolumeReleased():
+            return f"no longer used by container {short(event.container_id)}"
+        case _:
+            return ""
+
+
+def _of_plugins(event: Event) -> str:
+    """Describe what plugins for networks and addresses have given."""
+    match event:
+        case network.PoolsAssigned():
+            return f"subnet {', '.join(pool.subnet for pool in event.pools)} given by its plugin"
+        case network.EndpointAssigned():
+            return f"plugins joined container {short(event.endpoint.container_id)} with {_joined(event.endpoint)}"
+        case grants.GrantRequested(grant=grant):
+            return f"plugin {grant.plugin} asked for {grant.kind.value} {grant.address or grant.subnet}".strip()
+        case grants.GrantWithdrawn(grant=grant):
+            return f"address {grant.address} is due for release"
+        case grants.AnswerLost(grant=grant):
+            return f"plugin {grant.plugin} may keep one {grant.kind.value} for nobody: its answer was lost"
+        case grants.GrantRecorded(grant=grant) | grants.GrantReleased(grant=grant):
+            what = f"{grant.kind.value} {grant.address or grant.subnet or short(grant.owner)}".strip()
+            if isinstance(event, grants.GrantRecorded):
+                return f"{what} kept by plugin {grant.plugin}"
+            return f"{what} written off: {event.error}" if event.error else f"{what} released by plugin {grant.plugin}"
+    return ""
+
+
+def _of_engine(event: Event) -> str:
+    """Describe events of the engine and its host."""
+    match event:
+        case daemon.DaemonStarted():
+            upgraded = f", upgraded from {event.upgraded_from}" if event.upgraded_from else ""
+            crashed = " after a crash" if event.crashed and not event.rebooted else ""
+            down = "; the host had gone down" if event.crashed and event.rebooted else ""
+            booted = "; the host had booted" if event.rebooted and not event.crashed else ""
+            return f"version {event.version} started{crashed}{upgraded}{down}{booted}"
+        case RequestRefused(refusal=refusal):
+            return f"{attempt(refusal)}: {reason(refusal)}"
+        case plugin.PluginInstalled(name=name, release=release):
+            return f"{name} installed from {release.reference or 'an archive'}"
+        case plugin.PluginEvent(name=name):
+            return f"{name} {event.NAME.partition('.')[2]}"
+        case daemon.DaemonStopped():
+            return "stopped"
+        case daemon.DaemonRecovered():
+            return f"recovered: containers that ran on: {event.adopted}, lost: {event.lost}"
+        case daemon.DiskFilled():
+            return "found its disk nearly full"
+        case daemon.SupervisorLost():
+            return "lost the process that holds all containers"
+        case conditions.ConditionRaised():
+            return f"has a problem: {event.condition.cause}"
+        case conditions.ConditionCleared():
+            return f"no longer so: {event.condition.cause}"
+        case drift.DriftFound():
+            return "differs from the log: " + "; ".join(each.sentence for each in event.differences)
+        case drift.DriftMended():
+            return f"repaired: {event.difference.sentence}"
+        case drift.DriftLeft():
+            return f"not repaired: {event.difference.sentence} ({event.error.partition(chr(10))[0]})"
+        case drift.DriftEnded():
+            return "no longer so: " + "; ".join(each.sentence for each in event.differences)
+        case _:
+            return ""
+
+
+def _of_segment(event: segment.SegmentRecorded) -> str:
+    match event.change:
+        case segment.SegmentChange.SEALED:
+            return f"sealed, up to @{event.last}"
+        case segment.SegmentChange.THINNED:
+            return f"{event.removed} events up to @{event.last} removed by retention"
+        case segment.SegmentChange.RESTATED:
+            return f"state snapshot at @{event.last} written anew"
+        case segment.SegmentChange.FOUND:
+            return f"found sealed, up to @{event.last}, with {event.removed} events missing"
+
+
+def _of_any(event: Event) -> str:
+    verb = name_of(event).partition(".")[2]
+    said = ", ".join(f"{key} {_brief(value)}" for key, value in payload(event).items() if key != "at")
+    return verb.replace("_", " ") + (f": {said}" if said else "")
+
+
+def _settings(event: c.ContainerUpdated | c.ContainerUpdateRequested) -> str:
+    """Return the values that are set after an update: `Memory 67108864, restart always`."""
+    told = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
+    policy = event.restart_policy
+    return ", ".join(told + ([f"restart {policy.name}"] if policy and policy.name else []))
+
+
+def _brief(value: object) -> str:
+    text = str(value)
+    return text if len(text) <= VALUE_LENGTH_MAX else f"{text[: VALUE_LENGTH_MAX - 1]}…"
+
+
+def signal_name(number: int) -> str:
+    """Return `SIGTERM` for 15; the number itself if it has no name."""
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number}"
+
+
+def exit_words(code: int) -> str:
+    """`0`; `137, SIGKILL`; `127, command not found`."""
+    meanings = {125: "the engine failed", 126: "not executable", 127: "command not found"}
+    meaning = meanings.get(code) or (signal_name(code - 128) if 128 < code < 128 + 65 else "")
+    return f"{code}, {meaning}" if meaning else str(code)
+
+
+def _joined(endpoint: Endpoint) -> str:
+    return f"address {_address(endpoint)}"
+
+
+def _address(endpoint: Endpoint) -> str:
+    return " ".join(filter(None, (endpoint.ipv4_address, endpoint.ipv6_address))) or "(none)"
+
+
+def _once(told: Callable[[PublishedPort], str], ports: Iterable[PublishedPort]) -> Iterable[str]:
+    """A port of the host with both address families is described once."""
+    return dict.fromkeys(map(told, ports))
+
+
+def _published(port: PublishedPort) -> str:
+    return f"port {_port(port)}"
+
+
+def _port(port: PublishedPort) -> str:
+    return f"{port.host_port} to {port.container_port}/{port.protocol}"

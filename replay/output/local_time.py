@@ -1,0 +1,52 @@
+"""Formats times in the reader's time zone, with the parts of the date that are necessary."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, tzinfo
+
+from replay.output.to_plain import SECOND_NS, human_duration
+
+
+class LocalTime:
+    """now_ns: the reader's time. zone: None is the zone of the environment (TZ, /etc/localtime). yesterday: whether
+    that word may be used; it must not be in a text that is read later."""
+
+    def __init__(self, now_ns: int, zone: tzinfo | None = None, *, yesterday: bool = True) -> None:
+        self._zone = zone
+        self._yesterday = yesterday
+        self._now = self._local(now_ns)
+
+    def at(self, time_ns: int) -> str:
+        """Format a time in a sentence: `at 03:12:04 CET`, `yesterday at 03:12:04 CET`, `on 17 December at 03:12:04
+        CET`."""
+        when = self._local(time_ns)
+        return f"{self._day(when)}at {when:%H:%M:%S} {zone_name(when)}"
+
+    def since(self, time_ns: int) -> str:
+        """Format a time after `since`: `03:12:04 CET`, `17 December at 03:12:04 CET`."""
+        return self.at(time_ns).removeprefix("at ").removeprefix("on ")
+
+    def mark(self, time_ns: int) -> str:
+        """Format a time at the beginning of a line: `03:12:04`, or `17 Dec 03:12:04` on another day."""
+        when = self._local(time_ns)
+        return f"{when:%H:%M:%S}" if when.date() == self._now.date() else f"{when.day} {when:%b %H:%M:%S}"
+
+    def _day(self, when: datetime) -> str:
+        days = (self._now.date() - when.date()).days
+        if days == 0 or (days == 1 and self._yesterday):
+            return "yesterday " if days else ""
+        return f"on {when.day} {when:%B} " if when.year == self._now.year else f"on {when.day} {when:%B %Y} "
+
+    def _local(self, time_ns: int) -> datetime:
+        return datetime.fromtimestamp(time_ns // SECOND_NS, UTC).astimezone(self._zone)
+
+
+def zone_name(when: datetime) -> str:
+    """Return `CET`, or `UTC+03` for a zone without letters."""
+    name = when.tzname() or ""
+    return f"UTC{name}" if name[:1] in "+-" else name
+
+
+def duration(length_ns: int) -> str:
+    """Return `19 seconds` or `about an hour`."""
+    return human_duration(length_ns).lower()

@@ -1,0 +1,63 @@
+"""Formats actors for people: `carol (as root)`, `root (with docker-compose)`, `the engine`."""
+
+from __future__ import annotations
+
+from engine.gocompat import regexp
+
+PEER = regexp.compile(
+    r"(?s)uid=(?P<uid>\d+)(?: gid=\d+)?(?: pid=(?P<pid>\d+))?(?: user=(?P<user>\S+))?"
+    r"(?: login=(?P<login>\S+))?(?: parent=(?P<parent>\S+))?(?: exe=(?P<exe>.+?))?(?: for=(?P<client>\S+))?"
+)
+_BEGINNING = regexp.compile(r"(^|\. )(user \d|a client at |the engine )")
+USUAL_CLIENT = "docker"
+"""This program is not mentioned."""
+PROGRAM_LENGTH_MAX = 40
+
+
+def is_person(actor: str) -> bool:
+    """Return whether the actor is outside the engine."""
+    return not actor.startswith(("reactor:", "node:"))
+
+
+def person(actor: str) -> str:
+    """Return a short name for an actor."""
+    peer = PEER.fullmatch(actor)
+    if peer is None:
+        return _stranger(actor)
+    account = peer["user"] or f"user {peer['uid']}"
+    program = (peer["exe"] or "").removesuffix(" (deleted)").rpartition("/")[2][:PROGRAM_LENGTH_MAX]
+    how = [f"as {account}"] if peer["login"] else []
+    if program not in ("", USUAL_CLIENT):
+        how.append(f"with {program}")
+    if peer["client"]:
+        how.append(f"for a client at {peer['client']}")
+    who = peer["login"] or account
+    return f"{who} ({', '.join(how)})" if how else who
+
+
+def process_of(actor: str) -> str:
+    """Return `/usr/bin/curl (pid 412), run by cleanup.sh`; "" if the actor is no known process of the host."""
+    peer = PEER.fullmatch(actor)
+    if peer is None or not (peer["pid"] or peer["exe"]):
+        return ""
+    pid = f" (pid {peer['pid']})" if peer["pid"] else ""
+    parent = f", run by {peer['parent']}" if peer["parent"] else ""
+    return f"{peer['exe'] or 'a process'}{pid}{parent}"
+
+
+def as_sentences(text: str) -> str:
+    """Capitalise descriptions at the beginning of a sentence. Names are not changed."""
+    return _BEGINNING.sub(lambda found: found[1] + found[2].capitalize(), text)
+
+
+def _stranger(actor: str) -> str:
+    kind, _, rest = actor.partition(":")
+    match kind:
+        case "reactor":
+            return "the engine"
+        case "tls":
+            return f"{rest} (by TLS certificate)"
+        case "tcp":
+            return f"a client at {rest.rpartition(':')[0]}"
+        case _:
+            return actor

@@ -1,0 +1,285 @@
+"""Prints answers for users, with rich. `--json` does not use this module."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from rich import markup
+from rich.cells import cell_len, set_cell_size
+from rich.console import Console
+from rich.highlighter import JSONHighlighter
+from rich.table import Table as RichTable
+from rich.text import Text
+from rich.tree import Tree
+
+from engine.aggregates.decider import Recorded
+from engine.printable import printable, printable_json
+from replay.cli.diff import Change
+from replay.cli.stats import Stats
+from replay.explain.container import Story
+from replay.explain.failures import Failure
+from replay.explain.rebuilt import Rebuilt
+from replay.log.blame import Blamed
+from replay.log.labels import Labeller
+from replay.output import brief, event_sentences
+from replay.output.local_time import LocalTime
+from replay.output.people import is_person, person
+from replay.output.tables import Table
+from replay.output.to_plain import clock_time, human_size, with_short_ids, without_defaults
+from replay.swarm.event_sentences import with_node_names
+from replay.verify.signed_heads import Head
+
+if TYPE_CHECKING:  # it imports half of the engine, and most commands do not need it
+    from replay.verify.hash_chain import Verification
+
+_MARKS = {"added": "[green]+[/]", "removed": "[red]-[/]", "changed": "[yellow]~[/]"}
+COLUMN_GAP = 3
+LABEL_WIDTH = 18
+FACT_WIDTH = len("shortly before")
+PIPE_WIDTH = 240
+"""The width if the output is not a terminal. Nothing is cut off."""
+
+
+def escape(text: str) -> str:
+    """Escape text from the log, so that it contains neither rich's markup nor control characters of the terminal."""
+    return markup.escape(printable(text))
+
+
+class _Console(Console):
+    def on_broken_pipe(self) -> None:
+        """`replay log | head` is not an error, but rich would exit with 1."""
+        raise BrokenPipeError
+
+
+def console() -> Console:
+    """Return standard output; without colours and with a large width if it is not a terminal."""
+    return _Console(highlight=False, soft_wrap=True, width=None if sys.stdout.isatty() else PIPE_WIDTH)
+
+
+def log_line(out: Console, recorded: Recorded, names: Labeller, where: str = "") -> None:
+    """where: the name of its log, padded."""
+    sentence = with_node_names(event_sentences.sentence(recorded), names.label)
+    out.print(
+        f"[magenta]{escape(where)}[/][dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
+        f"[cyan]{escape(names.label(recorded.stream))}[/]  {escape(sentence)}  "
+        f"[dim]{escape(event_sentences.actor(recorded.cause.actor))}[/]"
+    )
+
+
+def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime, where: str = "") -> None:
+    """Print an event with a person's name, and without ids where there are names."""
+    actor = recorded.cause.actor
+    label = with_short_ids(names.label(recorded.stream)).removeprefix("container ")
+    if recorded.kind != "node":  # hosts often have the same name
+        label = label.partition(" (")[0]
+    line = Text.assemble(
+        (f"{times.mark(recorded.time_ns)}  ", "dim"),
+        (printable(where), "magenta"),
+        (f"{printable(label):<{LABEL_WIDTH}}  ", "cyan"),
+        printable(with_node_names(brief.sentence(recorded), names.label)),
+        (f"  by {printable(person(actor))}" if is_person(actor) else "", "bold"),
+    )
+    out.print(line) if out.is_terminal else out.file.write(f"{line.plain}\n")
+
+
+def table(out: Console, content: Table) -> None:
+    """Print columns. If they fit, they are written directly, because rich takes half a millisecond per row."""
+    cells = [content.columns, *(tuple(map(printable, row)) for row in content.rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
+    if sum(widths) + COLUMN_GAP * (len(widths) - 1) <= out.width:
+        gap = " " * COLUMN_GAP
+        lines = [gap.join(map(set_cell_size, row, widths)).rstrip() for row in cells]
+        out.print(Text(lines[0], style="bold"))
+        out.file.writelines(f"{line}\n" for line in lines[1:])
+        return
+    grid = RichTable(box=None, pad_edge=False, header_style="bold", padding=(0, COLUMN_GAP, 0, 0))
+    for column in content.columns:
+        grid.add_column(column, overflow="fold")
+    for row in content.rows:
+        grid.add_row(*map(escape, row))
+    out.print(grid, soft_wrap=False)
+
+
+def document(out: Console, value: Any) -> None:
+    text = printable_json(json.dumps(value, indent=4, ensure_ascii=False))
+    out.print(JSONHighlighter()(text) if sys.stdout.isatty() else Text(text))
+
+
+def shown(out: Console, label: str, status: str, state: Any, history: Iterable[Recorded]) -> None:
+    """`replay show`: an object and its events."""
+    out.print(f"[bold cyan]{escape(label)}[/]  {escape(status)}")
+    _values(out, without_defaults(state))
+    out.print("\n[bold]What happened[/]")
+    for recorded in history:
+        out.print(
+            f"[dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
+            f"{escape(event_sentences.sentence(recorded))}  "
+            f"[dim]{escape(event_sentences.actor(recorded.cause.actor))}[/]"
+        )
+
+
+def _values(out: Console, values: dict[str, Any]) -> None:
+    for key, value in values.items():
+        out.print(f"  [dim]{escape(key):<18}[/] {escape(_value(key, value))}")
+
+
+def _value(key: str, value: Any) -> str:
+    if key.endswith("_at") and isinstance(value, int) and value:
+        return clock_time(value)
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _brief(key: str, value: Any) -> str:
+    """Like `_value`, with short forms for endpoints and ports."""
+    match value:
+        case {"endpoint_id": _, "ipv4_address": four, "ipv6_address": six, "mac_address": mac}:
+            return " ".join(filter(None, (four, six, mac)))
+        case {"host_ip": address, "host_port": host, "container_port": inside, "protocol": protocol}:
+            return f"{address}:{host}->{inside}/{protocol}"
+        case [dict(), *_]:
+            return f"[{', '.join(_brief(key, each) for each in value)}]"
+        case _:
+            return _value(key, value)
+
+
+def changes(out: Console, found: Iterable[Change]) -> None:
+    nothing = True
+    for change in found:
+        nothing = False
+        out.print(f"{_MARKS[change.kind]} {escape(with_short_ids(change.label))}")
+        for field in change.fields:
+            told = (field.path, *(_brief(field.path, value) for value in (field.before, field.after)))
+            path, before, after = (escape(with_short_ids(text)) for text in told)
+            out.print(f"    [dim]{path}[/]  [red]{before}[/] → [green]{after}[/]")
+    if nothing:
+        out.print("[dim]nothing changed[/]")
+
+
+def blamed(out: Console, found: Iterable[Blamed]) -> None:
+    rows = [
+        (
+            one.path,
+            _value(one.path, one.value),
+            f"@{one.recorded.position}",
+            clock_time(one.recorded.time_ns),
+            event_sentences.sentence(one.recorded),
+            event_sentences.actor(one.actor),
+        )
+        for one in found
+    ]
+    table(out, Table(columns=("FIELD", "VALUE", "EVENT", "WHEN", "WHAT", "WHO"), rows=tuple(rows)))
+
+
+def stats(out: Console, told: Stats) -> None:
+    out.print(f"[bold]{told.events}[/] events, {human_size(told.file_bytes)}, from {told.first} to {told.last}\n")
+    kinds = [(each.kind, str(each.ever), str(each.living)) for each in told.objects]
+    table(out, Table(columns=("OBJECT", "EVER", "LIVING"), rows=tuple(kinds)))
+    for title, counts in (("EVENT", told.names), ("WHO", told.actors), ("DAY", told.days)):
+        out.print()
+        table(out, Table(columns=(title, "EVENTS"), rows=tuple((name, str(count)) for name, count in counts)))
+
+
+def story(out: Console, told: Story, times: LocalTime) -> None:
+    """Print the verdict, and the few lines that explain it. A terminal gets lines that end between words."""
+    soft_wrap = not out.is_terminal
+    out.print(f"[bold {'red' if told.failure else 'green'}]{escape(told.verdict)}[/]", soft_wrap=soft_wrap)
+    before = "lately" if told.lately else "shortly before"
+    rows = [("last output", escape(line)) for line in told.output]
+    rows += [(before, f"[dim]{times.mark(change.time_ns)}[/]  {escape(change.text)}") for change in told.before]
+    rows += [(what, escape(value)) for what, value in told.facts]
+    if rows:
+        out.print()
+    previous = ""
+    for what, value in rows:
+        label = f"  [dim]{'' if what == previous else what:<{FACT_WIDTH}}[/]"
+        if soft_wrap:
+            out.print(f"{label}  {value}")
+        else:
+            line = RichTable.grid(padding=(0, 2, 0, 0))
+            line.add_row(label, value)
+            out.print(line, soft_wrap=False)
+        previous = what
+
+
+def failures(out: Console, found: Sequence[Failure], times: LocalTime, log_end: int, since: str) -> None:
+    """Print failures, each with the time since when it lasts. log_end: see Wording. since: the requested
+    moment, "" for the last 24 hours."""
+    if log_end:
+        period = f"since {escape(since)}" if since else "in the 24 hours before that"
+        before = "before that:" if found else f"nothing went wrong {period}."
+        out.print(f"The log ends {times.at(log_end)}; {before}")
+    elif not found:
+        out.print(f"[green]Nothing went wrong {f'since {escape(since)}' if since else 'in the last 24 hours'}.[/]")
+    for failure in found:
+        text = f"[dim]{times.mark(int(failure.since_ms * 1e6))}[/]  {escape(failure.text)}"
+        out.print(text, soft_wrap=not out.is_terminal)
+
+
+def requested_ends(out: Console, sentences: Sequence[str]) -> None:
+    if sentences:
+        out.print("\nThe latest containers that were ended on request, and did not come back:")
+    for sentence in sentences:
+        out.print(f"  {escape(sentence)}", soft_wrap=not out.is_terminal)
+
+
+def steps(out: Console, told: Story, names: Labeller) -> None:
+    """Print all events of an object, grouped by request."""
+    tree = Tree(f"[bold cyan]{escape(told.label)}[/]", guide_style="dim")
+    for step in told.steps:
+        first = step.events[0]
+        when = f"[dim]{clock_time(first.time_ns)}  {escape(step.correlation)}[/]"
+        branch = tree.add(f"[bold]{escape(event_sentences.actor(step.asked_by))}[/]  {when}")
+        for recorded in step.events:
+            other = "" if recorded.stream == told.stream else f"[cyan]{escape(names.label(recorded.stream))}[/]: "
+            by = (
+                ""
+                if recorded.cause.actor == step.asked_by
+                else f"  [dim]{escape(event_sentences.actor(recorded.cause.actor))}[/]"
+            )
+            due = f" [dim]because of {escape(recorded.cause.causation)}[/]" if recorded.cause.causation else ""
+            branch.add(f"[dim]@{recorded.position}[/] {other}{escape(event_sentences.sentence(recorded))}{by}{due}")
+    out.print()
+    out.print(tree, soft_wrap=False)
+
+
+def rebuilt(out: Console, told: Rebuilt) -> None:
+    """Print the steps of a build that ran, each with its reason."""
+    name = f" of {', '.join(told.names)}" if told.names else ""
+    out.print(f"[bold]build {told.build_id[:12]}{escape(name)}[/]  [dim]{clock_time(told.at)}[/]")
+    for reason in told.done:
+        out.print(f"[cyan]{escape(reason.step)}[/]  [dim]{reason.duration_ns / 1e9:.1f}s[/]\n    {escape(reason.why)}")
+    if told.error:
+        out.print(f"It did not finish: {escape(told.error)}")
+    if not (told.done or told.error):
+        out.print("Every step was in the cache.")
+    elif told.found:
+        out.print(f"[dim]{told.found} step{'s were' if told.found != 1 else ' was'} in the cache[/]")
+
+
+def heads_compared(out: Console, heads: Sequence[Head]) -> None:
+    """Print the heads with which a log was compared."""
+    for head in heads:
+        when = f", {clock_time(head.time_ns)}" if head.time_ns else ""
+        by = f"signed by {escape(head.signer)}" if head.signer else "unsigned"
+        out.print(f"compared with the head at {head.position}{when}, {by}")
+
+
+def verification(out: Console, result: Verification, path: str) -> None:
+    if result.whole:
+        out.print(f"[green]whole[/]: {result.events} events in {result.commits} commits, {escape(path)}")
+        out.print(f"head: {result.position}:{result.seal}")
+        _notes(out, result)
+        return
+    out.print(f"[red]damaged[/]: {len(result.findings)} finding{'s' * (len(result.findings) != 1)} in {escape(path)}")
+    for finding in result.findings:
+        where = f"@{finding.position}" if finding.position else "file"
+        out.print(f"  [bold]{where:>9}[/]  [red]{finding.kind}[/]  {escape(finding.message)}")
+    _notes(out, result)
+
+
+def _notes(out: Console, result: Verification) -> None:
+    for note in result.notes:
+        out.print(f"[yellow]note[/]: {escape(note)}")

@@ -1,0 +1,134 @@
+"""Converts values for output as text and JSON.
+
+Owns: converting states and events to plain dicts (encrypted values become `<sealed>`), and times and durations to text.
+Does not know: the aggregate of a value.
+"""
+
+from __future__ import annotations
+
+import base64
+import enum
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from engine.aggregates.decider import Event, Recorded
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.ids import short
+from engine.gocompat import regexp
+from replay.log.reader import UnknownEvent, name_of
+
+SEALED = "<sealed>"
+_ID = regexp.compile(r"\b[0-9a-f]{64}\b")
+SECOND_NS = 1_000_000_000
+_SEALED_FIELDS = {"owner", "box"}
+
+
+def plain(value: Any) -> Any:
+    """Return a copy for JSON: structs by their stored field names, sets sorted, bytes as base64, encrypted values
+    masked."""
+    match value:
+        case EncryptedValue():
+            return SEALED
+        case msgspec.Struct():
+            fields = zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True)
+            return {stored: plain(getattr(value, name)) for name, stored in fields}
+        case enum.Enum():
+            return value.value
+        case bytes():
+            return base64.b64encode(value).decode()
+        case Mapping():
+            if value.keys() == _SEALED_FIELDS and isinstance(value["box"], bytes):
+                return SEALED
+            return {str(plain(key)): plain(item) for key, item in value.items()}
+        case set() | frozenset():
+            return sorted((plain(item) for item in value), key=str)
+        case tuple() | list():
+            return [plain(item) for item in value]
+        case _:
+            return value
+
+
+def payload(event: Event) -> dict[str, Any]:
+    """Return an event's fields, without defaults."""
+    if isinstance(event, UnknownEvent):
+        return dict(plain(event.payload))
+    return {key: item for key, item in plain(event).items() if item not in (None, "", [], {})}
+
+
+def record(recorded: Recorded) -> dict[str, Any]:
+    """Return an event with its metadata, for `--json`."""
+    return {
+        "position": recorded.position,
+        "time": rfc3339(recorded.time_ns),
+        "stream": recorded.stream,
+        "version": recorded.version,
+        "name": name_of(recorded.event),
+        "actor": recorded.cause.actor,
+        "correlation": recorded.cause.correlation,
+        "causation": recorded.cause.causation,
+        "data": payload(recorded.event),
+    }
+
+
+def without_defaults(value: Any) -> Any:
+    """Return a plain value without nulls, and without empty strings, lists and maps, at any depth."""
+    if isinstance(value, dict):
+        lean = {key: without_defaults(item) for key, item in value.items()}
+        return {key: item for key, item in lean.items() if item not in (None, "", [], {}, False) and item != 0}
+    if isinstance(value, list):
+        return [without_defaults(item) for item in value]
+    return value
+
+
+def rfc3339(time_ns: int) -> str:
+    """UTC with nanoseconds: `2026-11-23T19:13:50.000000001Z`."""
+    seconds, fraction = divmod(time_ns, SECOND_NS)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:09d}Z"
+
+
+def clock_time(time_ns: int) -> str:
+    """Return the time in the user's zone, to the millisecond: `2026-11-23 19:13:50.001`."""
+    seconds, fraction = divmod(time_ns, SECOND_NS)
+    return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}.{fraction // 1_000_000:03d}"
+
+
+_UNITS = (
+    (1, "Less than a second"),
+    (2, "1 second"),
+    (60, "{0} seconds"),
+    (120, "About a minute"),
+    (46 * 60, "{1} minutes"),
+    (90 * 60, "About an hour"),
+    (48 * 3600, "{2} hours"),
+    (14 * 86400, "{3} days"),
+    (60 * 86400, "{4} weeks"),
+    (730 * 86400, "{5} months"),
+)
+
+
+def human_duration(duration_ns: int) -> str:
+    """Return a duration in Docker's format (docker/go-units HumanDuration)."""
+    seconds = max(0, duration_ns // SECOND_NS)
+    hours = (seconds + 1800) // 3600  # go-units rounds hours, and derives larger units from them
+    amounts = (seconds, seconds // 60, hours, hours // 24, hours // 24 // 7, hours // 24 // 30)
+    for bound, words in _UNITS:
+        if seconds < bound:
+            return words.format(*amounts)
+    return f"{int(seconds / 86400 / 365)} years"
+
+
+def human_size(size: int) -> str:
+    """Return a size in Docker's decimal format: `7.66MB` (docker/go-units HumanSize)."""
+    amount, units = float(size), ("B", "kB", "MB", "GB", "TB", "PB")
+    index = 0
+    while amount >= 1000 and index < len(units) - 1:
+        amount, index = amount / 1000, index + 1
+    return f"{amount:.3g}{units[index]}"
+
+
+def with_short_ids(text: str) -> str:
+    """Shorten each id of 64 digits to its first twelve."""
+    return _ID.sub(lambda found: short(found[0]), text)

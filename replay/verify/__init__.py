@@ -1,0 +1,1 @@
+"""Verifies a log, its archive and what is derived from them, and makes verified backups."""

@@ -1,0 +1,101 @@
+"""`replay backup FOLDER`: a consistent copy of the log and its archive, also while an engine writes.
+
+Owns: the order of copying, and verifying the copy. A plain copy of `events.db` is not consistent: newer pages are in
+the write-ahead log beside it, and both change in the meantime. SQLite copies one transaction's view of the file. The
+manifest in that copy names the segments, whose files never change. Does not know: images, volumes and layers, which are
+not part of the log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sqlite3
+from pathlib import Path
+
+from engine.eventlog.archive.segment import SegmentError
+from engine.eventlog.archive.store import FOLDER, manifest
+from engine.eventlog.codec import LogError
+from replay.log.reader import UNREADABLE, open_read_only
+from replay.swarm.rewind import rewind
+from replay.verify.hash_chain import Verification, verify
+
+TRIES = 3
+"""Retention may replace a segment after the manifest was copied."""
+
+
+def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1, until: int = 0) -> Verification:
+    """Copy a log to an empty or new folder, and verify the copy. keys: also copy the keys of encrypted values. until:
+    cut the copy of a swarm's log at this position. Raises LogError, OSError; then the folder is unchanged."""
+    made = not folder.exists()
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if any(folder.iterdir()):
+        raise LogError(f"{folder} is not empty: a backup goes into a folder of its own")
+    try:
+        for attempt in range(TRIES):
+            _copy_database(log, folder / "events.db")
+            try:
+                _copy_archive(log.parent / FOLDER, folder)
+                break
+            except FileNotFoundError:
+                if attempt == TRIES - 1:
+                    raise
+        if until:
+            rewind(folder / "events.db", until)
+        if keys and log.with_name("keys").exists():  # of a swarm
+            _sync(Path(shutil.copy(log.with_name("keys"), folder)))
+        elif keys:
+            _copy_database(log.with_name("keys.db"), folder / "keys.db")
+        return verify(folder / "events.db", processes=processes)
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        if not made:
+            folder.mkdir(mode=0o700, exist_ok=True)
+        raise
+
+
+def _copy_database(source: Path, target: Path) -> None:
+    """Copy one moment of a database, with mode 0600 and an fsync."""
+    target.unlink(missing_ok=True)
+    os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
+    try:
+        with contextlib.ExitStack() as stack:
+            read = stack.enter_context(contextlib.closing(open_read_only(source, stack)))
+            written = stack.enter_context(contextlib.closing(sqlite3.connect(target)))
+            read.backup(written)
+    except UNREADABLE as error:
+        raise LogError(f"{source} can not be copied: {error} (see `replay verify`)") from error
+    _sync(target)
+
+
+def _copy_archive(archive: Path, folder: Path) -> None:
+    """Copy the segments in the copied manifest, with their state snapshots. Raises FileNotFoundError, LogError."""
+    with contextlib.closing(sqlite3.connect(f"file:{folder / 'events.db'}?mode=ro&immutable=1", uri=True)) as copied:
+        try:
+            segments = manifest(copied)
+        except (*UNREADABLE, SegmentError) as error:
+            raise LogError(f"the list of segments can not be read: {error} (see `replay verify`)") from error
+    if not segments:
+        return
+    target = folder / FOLDER
+    target.mkdir(mode=0o700, exist_ok=True)
+    for segment in segments:
+        if not (target / segment.name).exists():
+            shutil.copyfile(archive / segment.name, target / segment.name)
+            _sync(target / segment.name)
+        with contextlib.suppress(FileNotFoundError):  # most segments have none, and without it only reading is slower
+            shutil.copyfile(archive / segment.states_name, target / segment.states_name)
+    named = {name for segment in segments for name in (segment.name, segment.states_name)}
+    for path in target.iterdir():
+        if path.name not in named:
+            path.unlink()
+    _sync(target)
+
+
+def _sync(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

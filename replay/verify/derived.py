@@ -1,0 +1,249 @@
+"""Verifies derived data for `replay verify`: state snapshots beside segments, and views.db, compared with the log.
+
+Owns: folding the whole log once, and comparing the states at the positions of snapshots and projections. The hashes in
+the log prove that a snapshot is the file that the engine wrote; only the fold proves that its content is right. Does
+not know: the chain. It is only used for a log whose chain is valid.
+
+Data from other code would not be used by this version, so it is reported and not compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from engine.aggregates.decider import Decider, Recorded
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.eventlog.archive import states
+from engine.eventlog.archive.segment import Row
+from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
+from engine.eventlog.derived.catch_up import catch_up
+from engine.eventlog.derived.fingerprint import fingerprint_of
+from engine.projections.base import Projection
+from engine.projections.events.feed import EventsFeed
+from engine.projections.states import States
+from engine.projections.swarm.views import ClusterViews
+from engine.projections.views import Views
+from replay.log.reader import UNREADABLE, LogReader, open_read_only
+from replay.verify.feed import FeedComparison
+
+Find = Callable[[int, str, str], None]
+Note = Callable[[str], None]
+
+LIVE_STREAMS = "live-streams"
+
+
+class SavedView(NamedTuple):
+    """A row of views.db: a projection's state, or with `version` a stream's."""
+
+    name: str
+    position: int
+    fingerprint: str
+    data: bytes
+    version: int = 0
+
+
+class SavedViews(NamedTuple):
+    """position: of the newest checkpoint."""
+
+    position: int = 0
+    views: Sequence[SavedView] = ()
+    streams: Sequence[SavedView] = ()
+
+
+def feed_of(path: Path, saved: SavedViews, stack: contextlib.ExitStack) -> FeedComparison | None:
+    """Return the messages beside views.db if the engine would use them, which requires that this code created them.
+    Open them before the log."""
+    told = any(row.name == EventsFeed.name and row.fingerprint == fingerprint_of(EventsFeed) for row in saved.views)
+    file = path.with_name("views-events.db")
+    return FeedComparison(file, stack) if told and file.exists() else None
+
+
+def read_views(path: Path) -> SavedViews:
+    """Return the contents of views.db; nothing if it cannot be read, because the engine would not use it either. Read
+    it before the log, which an engine writes first."""
+    with contextlib.ExitStack() as stack, contextlib.suppress(*UNREADABLE, OSError, TypeError, ValueError):
+        connection = stack.enter_context(contextlib.closing(open_read_only(path, stack)))
+        connection.execute("BEGIN")
+        head = connection.execute("SELECT position FROM head").fetchone()
+        position = int(head[0]) if head is not None else 0
+        views = connection.execute("SELECT name, position, fingerprint, data FROM views").fetchall()
+        streams = connection.execute("SELECT stream, fingerprint, data, version FROM state_snapshots").fetchall()
+        return SavedViews(
+            position=position,
+            views=[SavedView(*row) for row in views],
+            streams=[SavedView(stream, position, mark, data, version) for stream, mark, data, version in streams],
+        )
+    return SavedViews()
+
+
+def check(path: Path, saved: SavedViews, find: Find, note: Note, feed: FeedComparison | None = None) -> None:
+    """Fold the log at a path, and compare. Blocking: some microseconds per event."""
+    codec = EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
+    try:
+        with LogReader(path, codec) as reader:
+            _Comparison(reader, codec, find, note, feed).run(saved)
+    except UnknownEventError as error:
+        note(f"state snapshots and views.db are not compared: {error}")
+    except (LogError, AssertionError, LookupError, ValueError) as error:
+        find(0, "states", f"the events can not be folded, so nothing derived is proven: {error}")
+
+
+class _World:
+    """States of all existing objects, like catching_up.OfStates; the order of the streams does not matter here."""
+
+    name = "world"
+    kinds: frozenset[str] = frozenset()
+
+    def __init__(self) -> None:
+        self.deciders: Mapping[str, Decider[Any]] = {decider.name: decider for decider in EVERY_DECIDER}
+        self.states: dict[str, dict[str, Any]] = {kind: {} for kind in self.deciders}
+
+    def before(self, stream: str, _version: int) -> Any:
+        kind, _, key = stream.partition(":")
+        state = self.states[kind].get(key)
+        return self.deciders[kind].initial(key) if state is None else state
+
+    def settle(self, stream: str, state: Any) -> None:
+        kind, _, key = stream.partition(":")
+        if state is None:
+            self.states[kind].pop(key, None)
+        else:
+            self.states[kind][key] = state
+
+    def apply(self, recorded: Recorded) -> None:
+        raise NotImplementedError("it is told of states only")
+
+    def dump(self) -> object:
+        return self.states
+
+    def restore(self, dumped: bytes) -> None:
+        raise NotImplementedError
+
+    def reset(self) -> None:
+        self.states = {kind: {} for kind in self.deciders}
+
+
+class _Comparison:
+    def __init__(
+        self, reader: LogReader, codec: EventCodec, find: Find, note: Note, feed: FeedComparison | None
+    ) -> None:
+        self._feed = feed
+        self._reader = reader
+        self._codec = codec
+        self._find = find
+        self._note = note
+        self._world = _World()
+        self._position = 0
+        self._marks = {decider.name: fingerprint_of(decider) for decider in EVERY_DECIDER}
+
+    def run(self, saved: SavedViews) -> None:
+        archive = self._reader.archive
+        for segment in archive.segments:
+            if saved.position < segment.last and saved.position > self._position:
+                self._compare_views(saved)
+            self._advance(segment.last)
+            self._compare_snapshot(segment)
+        if saved.position >= self._position:
+            self._compare_views(saved)
+        if self._feed is not None:
+            self._advance(self._reader.head)
+            self._feed.finish()
+            if self._feed.wrong is not None:
+                self._find(self._feed.wrong[0], "views", self._feed.wrong[1])
+            elif self._feed.gap:
+                self._note(f"views-events.db is compared up to @{self._feed.gap}, where retention has removed events")
+
+    def _advance(self, position: int) -> None:
+        """Fold up to a position."""
+
+        def batches(_after: int) -> Iterator[Sequence[Row]]:
+            rows: list[Row] = []
+            for row in self._reader.rows(after=self._position, upto=position):
+                rows.append(row)
+                if len(rows) == 4096:
+                    yield seen(rows)
+                    rows = []
+            yield seen(rows)
+
+        def seen(rows: list[Row]) -> list[Row]:
+            if self._feed is not None:
+                self._feed.see(rows)
+            return rows
+
+        followers: list[tuple[Projection, int]] = [(self._world, 0)]
+        if self._feed is not None:
+            followers.append((self._feed, 0))
+        catch_up(followers, self._codec, batches)
+        self._position = position
+
+    def _compare_snapshot(self, segment: SegmentEntry) -> None:
+        archive = self._reader.archive
+        if not segment.states or not archive.recorded or not (archive.folder / segment.states_name).exists():
+            return
+        snapshot = states.read(archive, segment)
+        if snapshot is None:
+            self._find(segment.last, "states", f"archive/{segment.states_name} is not what the log has recorded")
+            return
+        for kind, own in snapshot.states.items():
+            if snapshot.fingerprints.get(kind) == self._marks.get(kind):
+                self._compare(kind, dict(own), "states", f"archive/{segment.states_name}")
+
+    def _compare(self, kind: str, own: Mapping[str, msgspec.Raw | bytes], label: str, where: str) -> None:
+        """Compare all states of an aggregate's existing objects."""
+        decoder = msgspec.msgpack.Decoder(type(self._world.deciders[kind].initial("")))
+        actual = self._world.states[kind]
+        for key in own.keys() | actual.keys():
+            try:
+                said = decoder.decode(own[key]) if key in own else None
+            except msgspec.MsgspecError:
+                said = None
+            if said != actual.get(key):
+                self._find(self._position, label, f"{where} does not have {kind} {key} as the log yields it")
+                return
+
+    def _compare_views(self, saved: SavedViews) -> None:
+        self._advance(saved.position)
+        views = ClusterViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
+        own = {view.name: view for view in views.all() if isinstance(view, States)}
+        for row in saved.views:
+            view = own.get(row.name)
+            if view is None or row.position != saved.position or row.fingerprint != fingerprint_of(type(view)):
+                continue
+            (kind,) = view.kinds
+            with contextlib.suppress(msgspec.MsgspecError):  # unreadable data would not be used
+                data = msgspec.msgpack.decode(row.data, type=list[tuple[str, msgspec.Raw]])
+                self._compare(kind, dict(data), "views", f"views.db ({row.name})")
+        for row in saved.views:
+            if row.name == LIVE_STREAMS and row.position == saved.position:
+                self._compare_live(row)
+        for row in saved.streams:
+            self._compare_stream(row)
+
+    def _compare_live(self, row: SavedView) -> None:
+        with contextlib.suppress(msgspec.MsgspecError):
+            for kind, keys in msgspec.msgpack.decode(row.data, type=dict[str, list[str]]).items():
+                if kind in self._world.states and set(keys) != self._world.states[kind].keys():
+                    self._find(self._position, "views", f"views.db ({row.name}) has others of {kind} than the log")
+
+    def _compare_stream(self, row: SavedView) -> None:
+        """Compare the state of one stream, which was stored at its last event or earlier."""
+        kind, _, key = row.name.partition(":")
+        if row.fingerprint != self._marks.get(kind):
+            return
+        decider = self._world.deciders[kind]
+        with contextlib.suppress(msgspec.MsgspecError):
+            said = msgspec.msgpack.decode(row.data, type=type(decider.initial("")))
+            if said == self._world.states[kind].get(key):
+                return
+            state = decider.initial(key)
+            for recorded in self._reader.history(row.name, upto=self._position):
+                if recorded.version <= row.version:
+                    state = decider.evolve(state, recorded.event)
+            if said != state:
+                self._find(self._position, "views", f"views.db does not have {row.name} as the log yields it")

@@ -1,0 +1,87 @@
+"""Verifies views-events.db for `replay verify`: the messages of `/events`, compared with the log.
+
+Owns: creating the log's messages again during the fold of the whole log, and comparing them. Does not know: their
+meaning.
+
+The file keeps messages of events that retention has removed, and later messages may contain names from those events.
+After the first gap in the log, messages can therefore not be created again, and nothing is compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from engine.aggregates.decider import Event, Recorded
+from engine.eventlog.archive.segment import Row
+from engine.projections.events.messages import MESSAGE_MAKERS, MESSAGES_PER_EVENT_MAX, TOLD_KINDS, FeedMessage, Narrator
+from engine.projections.events.store import stored_messages
+from replay.log.reader import UNREADABLE, open_read_only
+
+END = FeedMessage(cursor=1 << 62, time_ns=0, type="", action="", actor_id="", attributes={})
+
+
+class FeedComparison:
+    """A projection that receives the whole log. Open it before the log, which an engine writes first. wrong: the
+    position and the reason of the first wrong message. gap: the first missing position, or 0."""
+
+    name = "feed"
+    kinds = TOLD_KINDS
+    chosen: Sequence[type[Event]] = tuple(MESSAGE_MAKERS)
+
+    def __init__(self, path: Path, stack: contextlib.ExitStack) -> None:
+        self._narrator = Narrator()
+        self._last = self.gap = 0
+        self.wrong: tuple[int, str] | None = None
+        self._stored: Iterator[FeedMessage] = iter(())
+        self._next = END
+        with contextlib.suppress(*UNREADABLE, OSError):
+            connection = stack.enter_context(contextlib.closing(open_read_only(path, stack)))
+            connection.execute("BEGIN")
+            self._stored = stored_messages(connection)
+            self._step()
+
+    def see(self, rows: Sequence[Row]) -> None:
+        """Check the next rows for gaps, which are removed events."""
+        for row in rows:
+            if row[0] != self._last + 1 and not self.gap:
+                self.gap = self._last + 1
+            self._last = row[0]
+
+    def apply(self, recorded: Recorded) -> None:
+        if self.wrong is not None or 0 < self.gap <= recorded.position:
+            return
+        for message in self._narrator.messages_of(recorded):
+            if self._next is END:
+                return
+            if self._next != message:
+                self._find(recorded.position, "does not have what the log tells")
+                return
+            self._step()
+
+    def finish(self) -> None:
+        if self._next is not END and not self.gap:
+            self._find(self._next.cursor // MESSAGES_PER_EVENT_MAX, "has a message that the log does not tell")
+
+    def _step(self) -> None:
+        try:
+            self._next = next(self._stored, END)
+        except (sqlite3.Error, ValueError, msgspec.MsgspecError) as error:
+            self._next = END
+            self._find(self._last, f"can not be read: {error}")
+
+    def _find(self, position: int, words: str) -> None:
+        self.wrong = self.wrong or (position, f"views-events.db {words}")
+
+    def dump(self) -> object:
+        raise NotImplementedError
+
+    def restore(self, dumped: bytes) -> None:
+        raise NotImplementedError
+
+    def reset(self) -> None:
+        raise NotImplementedError

@@ -1,0 +1,141 @@
+"""Checks whether the log explains the events that are missing from the archive.
+
+Owns: comparing the manifest and the number of missing events with the log's records about its own segments
+(engine/aggregates/system/segment.py), and the consequences for a stored head. Does not know: files.
+
+Retention removes events from old segments and keeps their hashes, so the chain is valid, regardless of who removed
+them. The record, which is an event in the chain, distinguishes retention from a forgery. A record that a head covers
+existed when the head was signed. A later one can be forged with everything else after that head: it is reported, but
+not judged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import msgspec
+
+from engine.aggregates.system.segment import SegmentChange, SegmentRecorded
+from engine.eventlog.archive import records
+from engine.eventlog.archive.segment import Row
+from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.codec import LogError
+
+Find = Callable[[int, str, str], None]
+Note = Callable[[str], None]
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """An event about the segment that begins at `first`."""
+
+    position: int
+    first: int
+    event: SegmentRecorded
+
+
+def read(rows: Iterable[Row]) -> tuple[Record, ...]:
+    """Parse the records in stored rows. Unreadable ones are skipped; then the newest manifest or a count does not
+    match."""
+    found = []
+    for position, stream, _, topic, state in rows:
+        try:
+            event, first = records.CODEC.decode(topic, state)[2], int(stream.partition(":")[2])
+        except (LogError, ValueError):
+            continue
+        if isinstance(event, SegmentRecorded):
+            found.append(Record(position=position, first=first, event=event))
+    return tuple(found)
+
+
+def check(
+    segments: Sequence[SegmentEntry],
+    missing: Mapping[int, int],
+    recorded: Sequence[Record],
+    heads: Iterable[int],
+    find: Find,
+    note: Note,
+) -> None:
+    """missing: the number of events by the first position of each readable segment. heads: positions of heads that are
+    stored elsewhere."""
+    if not segments:
+        return
+    heads = sorted(heads)
+    if not recorded:
+        _check_unrecorded(missing, heads, find, note)
+        return
+    if recorded[-1].event.manifest != records.manifest_hash(segments):
+        find(
+            segments[0].first,
+            "manifest",
+            f"the list of segments is not the one that the log recorded at @{recorded[-1].position}",
+        )
+    _check_found(recorded, find)
+    _check_counts(segments, missing, recorded, find)
+    _compare_heads(recorded, heads, find, note)
+
+
+def check_complete(missing: Mapping[int, int], find: Find) -> None:
+    """Check the log of a cluster. It needs no records, because nothing is ever removed from it."""
+    for first, count in missing.items():
+        if count:
+            find(first, "removed", f"{count} events of this segment are missing, and a swarm's log keeps all events")
+
+
+def _check_unrecorded(missing: Mapping[int, int], heads: Sequence[int], find: Find, note: Note) -> None:
+    """Check a log of release 0.1.0, which removed events without a record."""
+    note("the log has no record of its segments, as release 0.1.0 left it: the next start of the engine begins one")
+    for first, count in missing.items():
+        if not count:
+            continue
+        said = f"{count} events of the segment that begins at @{first} are missing, and no record says that retention"
+        if heads and heads[-1] >= first:
+            find(first, "removed", f"{said} has removed them: the head only proves that they were there")
+        else:
+            note(f"{said} has removed them; their hashes are there, so all others are proven")
+
+
+def _check_found(recorded: Sequence[Record], find: Find) -> None:
+    """An archive is registered once, by the first engine that keeps records."""
+    known = recorded[0].event.manifest
+    for record in recorded:
+        if record.event.change is SegmentChange.FOUND and record.event.manifest != known:
+            find(record.position, "manifest", "the engine found other segments here than those that it had recorded")
+        known = record.event.manifest
+
+
+def _check_counts(
+    segments: Sequence[SegmentEntry], missing: Mapping[int, int], recorded: Sequence[Record], find: Find
+) -> None:
+    removed: dict[int, int] = {}
+    for record in recorded:
+        removed[record.first] = removed.get(record.first, 0) + record.event.removed
+    for segment in segments:
+        gone, said = missing.get(segment.first), removed.get(segment.first, 0)
+        if gone is not None and gone != said:
+            find(
+                segment.first,
+                "removed",
+                f"{gone} events are missing from here to @{segment.last}, and the log records the removal of {said}",
+            )
+
+
+def _compare_heads(recorded: Sequence[Record], heads: Sequence[int], find: Find, note: Note) -> None:
+    """Report what was removed after the newest head that covers it."""
+    for record in recorded:
+        event = record.event
+        covered = [head for head in heads if head >= record.first]
+        if not event.removed or not covered or covered[-1] >= record.position:
+            continue
+        said = f"{event.removed} events between @{record.first} and @{event.last}"
+        if event.change is SegmentChange.FOUND:
+            find(
+                record.first,
+                "removed",
+                f"{said} were missing when the log began to record removals, at @{record.position}: the head at"
+                f" @{covered[-1]} only proves that they were there",
+            )
+        else:
+            note(
+                f"{said} were removed by retention, as recorded at @{record.position}: the head at @{covered[-1]} is"
+                " older, and proves that they were there, not who removed them"
+            )

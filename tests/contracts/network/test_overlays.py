@@ -1,0 +1,453 @@
+"""The port `Overlays` between two hosts. The encrypted case needs WireGuard, which `make guest` has."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel
+from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.interfaces.swarm import Overlays, VipUpdate
+from engine.drivers.linux.network import namespaces
+from engine.drivers.linux.network.bridge import bridge_name
+from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.linux.network.overlay.rules import IPV6, mesh_mac, mesh_rules
+from engine.drivers.linux.network.overlay.wireguard import wireguard_family
+from engine.drivers.linux.network.state import NetworkingOptions
+from tests.support.network.netns import (
+    HOST_ADDRESS,
+    HOST_ADDRESS6,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_ADDRESS6,
+    Container,
+    World,
+    link_names,
+    new_networking,
+    open_world,
+    running,
+)
+
+pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
+NETWORK = NetworkSpec(network_id=NetworkID("z" * 25), name="net", driver="overlay", internal=True)
+ALL_PROTOCOLS = 3
+
+
+class Side:
+    """A host with one container, at 10.0.1.<number>."""
+
+    async def begin(self, world: World, networking: LinuxNetworking, number: int, address: str) -> Side:
+        self.networking, self.overlays = networking, networking.overlays()
+        self.peer = DataPeer(number, address, await self.overlays.use_key(os.urandom(32)))
+        key = ContainerID(str(number) * 64)
+        join = world.plan_join(replace(NETWORK, subnets=("10.0.1.0/24",), gateways=("",)), key, number)
+        self.endpoint, self.fd = join.endpoint, await networking.sandboxes.open(key, {})
+        await networking.networks.create(NETWORK)
+        await networking.sandboxes.join(key, self.fd, [join])
+        return self
+
+    def path_to(self, other: Side, encrypted: bool) -> DataPath:
+        remotes = {other.endpoint.ipv4_address: (other.endpoint.mac_address, other.peer)}
+        tunnel = Tunnel(network_id=NETWORK.network_id, vni=4097, mtu=1390, is_encrypted=encrypted, remotes=remotes)
+        return DataPath(own=self.peer, peers=(other.peer,), port=4789, tunnels=(tunnel,))
+
+
+@contextlib.asynccontextmanager
+async def two_hosts() -> AsyncIterator[tuple[World, Side, Side]]:
+    async with open_world() as world, contextlib.AsyncExitStack() as stack:
+        second = new_networking(NetworkingOptions(pool_size=1))
+        with open("/proc/thread-self/ns/net") as home, namespaces.entered(world.outside_fd, home.fileno()):
+            await stack.enter_async_context(running(second))
+        near = await Side().begin(world, world.networking, 1, HOST_ADDRESS)
+        far = await Side().begin(world, second, 2, OUTSIDE_ADDRESS)
+        stack.callback(os.close, near.fd)
+        stack.callback(os.close, far.fd)
+        yield world, near, far
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_probe_is_answered_only_if_a_packet_of_its_size_gets_through_the_tunnel(encrypted: bool) -> None:
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+
+        async def is_answered(size_bytes: int) -> bool:
+            return await near.overlays.probe(4097, far.peer, size_bytes, 30)
+
+        async def is_lost(size_bytes: int) -> bool:
+            return not await near.overlays.probe(4097, far.peer, size_bytes, 0.1)
+
+        async def on_far_host(*command: str) -> None:
+            await world.inside(world.outside_fd, lambda: subprocess.run(command, check=True))
+
+        assert await near.overlays.apply(near.path_to(far, encrypted)) == {}
+        assert await is_lost(0)
+        assert await far.overlays.apply(far.path_to(near, encrypted)) == {}
+        assert await is_answered(1390)
+        for hook in ("input", "output"):
+            chain = f"chain c {{ type filter hook {hook} priority 10; udp dport {4789 + encrypted} drop; }}"
+            await on_far_host("nft", f"table inet blocked {{ {chain}; }}")
+            assert await is_lost(0)
+            await on_far_host("nft", "delete table inet blocked")
+        if not encrypted:  # WireGuard fragments its packets.
+            subprocess.run(["ip", "link", "set", "uplink", "mtu", "1400"], check=True)
+            assert await is_lost(1351)
+        assert await is_answered(1350)
+
+
+async def test_a_probe_over_ipv6_needs_twenty_bytes_more() -> None:
+    async with two_hosts() as (_, near, far):
+        near.peer, far.peer = replace(near.peer, address=HOST_ADDRESS6), replace(far.peer, address=OUTSIDE_ADDRESS6)
+        assert await near.overlays.apply(near.path_to(far, False)) == {}
+        assert await far.overlays.apply(far.path_to(near, False)) == {}
+        subprocess.run(["ip", "link", "set", "uplink", "mtu", "1400"], check=True)
+        assert await near.overlays.probe(4097, far.peer, 1330, 30)
+        assert not await near.overlays.probe(4097, far.peer, 1331, 0.1)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encrypted: bool) -> None:
+    """NET-31, NET-34."""
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        there, back = near.path_to(far, encrypted), far.path_to(near, encrypted)
+        assert await near.overlays.apply(there) == await far.overlays.apply(back) == {}
+        subprocess.run(["ip", "link", "delete", "vx-" + "z" * 12], check=True)
+        assert await near.overlays.apply(there) == {}
+        await near.overlays.balance(near.fd, {"10.0.1.100": ("10.0.1.2",), "10.0.1.101": ()})
+        await world.serve_tcp(far.fd, 80)
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+            tap.bind(("uplink", ALL_PROTOCOLS))
+            assert await world.ask_tcp(near.fd, "10.0.1.100", 80, within_s=30) == "80 10.0.1.1"
+            seen = captured(tap)
+        assert (b"80 10.0.1.1" in seen) != encrypted
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(near.fd, "10.0.1.101", 80, within_s=30)
+        if encrypted:  # A node that sends in the clear.
+            await near.overlays.apply(near.path_to(far, False))
+        else:  # A host that is no node.
+            await far.overlays.apply(replace(back, peers=(DataPeer(3, "10.99.0.3"),)))
+        with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
+            server.bind(("", 53))
+            client.sendto(b"?", ("10.0.1.2", 53))
+            assert not select.select([server], [], [], 0.2)[0]
+        assert await near.overlays.apply(DataPath()) == {}
+        assert not [name for name in link_names() if name.startswith(("vx-", "wg-"))]
+
+
+@pytest.mark.parametrize("table_is_lost", [False, True])
+async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_others(table_is_lost: bool) -> None:
+    async with two_hosts() as (world, near, far):
+        await near.overlays.apply(near.path_to(far, False))
+        await far.overlays.apply(far.path_to(near, False))
+        await world.serve_tcp(far.fd, 80)
+        kept, moved, removed, added = (f"10.0.1.{number}" for number in range(100, 104))
+        old = {kept: ("10.0.1.2",), moved: ("10.0.1.9",), removed: ("10.0.1.2",), "fd00::1": ()}
+        new = {kept: ("10.0.1.2",), moved: ("10.0.1.2",), added: (), "fd00::1": ("fd00::2",)}
+        await near.overlays.balance(near.fd, old)
+        with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
+            server.bind(("", 53))
+            client.sendto(b"lost", (moved, 53))
+            if table_is_lost:
+                await near.overlays.balance(near.fd, {})
+            assert await near.overlays.rebalance([VipUpdate(near.fd, old, new)]) == [None]
+            client.sendto(b"moved", (moved, 53))
+            server.settimeout(30)
+            assert server.recv(16) == b"moved"
+        assert await world.ask_tcp(near.fd, kept, 80, within_s=30) == "80 10.0.1.1"
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(near.fd, added, 80, within_s=30)
+        ruleset = await world.inside(near.fd, lambda: subprocess.getoutput("nft list ruleset"))
+        assert kept in ruleset
+        assert removed not in ruleset
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
+async def test_the_mesh_carries_both_families_over_either(outer: tuple[str, str], encrypted: bool) -> None:
+    """NET-33, WIN-23. A container on a bridge of the first host stands for a client outside."""
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        plain = {"com.docker.network.bridge.enable_ip_masquerade": "false"}
+        client = await world.container(await world.network(19, ipv6=True, options=plain), 9)
+        gateway, key = await world.network(18), ContainerID(far.endpoint.container_id)
+        join = replace(world.plan_join(gateway, key, 2, interface="eth1"), default_route=True)
+        await far.networking.networks.create(gateway)
+        await far.networking.sandboxes.join(key, far.fd, [join])
+        await world.serve_tcp(far.fd, 80, address="::")
+        one, two = replace(near.peer, address=outer[0]), replace(far.peer, address=outer[1])
+        mesh = Mesh(vni=4096, mtu=1370, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
+        for side, own, other, port in (
+            (near, one, two, MeshPort(protocol="tcp", port=8080, remote={2: 1})),
+            (far, two, one, MeshPort(protocol="tcp", port=8080, local=((join.endpoint, 80),))),
+        ):
+            mesh = replace(mesh, ports=(port,), ipv6_ports=(port,), is_encrypted=encrypted)
+            assert await side.overlays.apply(DataPath(own=own, peers=(other,), port=4789, mesh=mesh)) == {}
+        assert await far.overlays.admit_ipv6(far.fd, join.endpoint, {"80/tcp"})
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+            tap.bind(("uplink", ALL_PROTOCOLS))
+            for entry, source in ((HOST_ADDRESS, client.address), (HOST_ADDRESS6, client.address6)):
+                assert (await world.ask_tcp(client.netns_fd, entry, 8080, within_s=30)).endswith(source)
+                assert (source.encode() in captured(tap)) != encrypted
+        assert await near.overlays.apply(DataPath()) == await far.overlays.apply(DataPath()) == {}
+
+
+def captured(tap: socket.socket) -> bytes:
+    seen = b""
+    while select.select([tap], [], [], 0)[0]:
+        seen += tap.recv(1 << 16)
+    return seen
+
+
+def udp() -> socket.socket:
+    return socket.socket(type=socket.SOCK_DGRAM)
+
+
+async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
+    """NET-33."""
+    async with open_world() as world:
+        gateway, overlays = await world.network(18), world.networking.overlays()
+        task = await world.container(gateway, 2)
+        endpoint = task.joins[0].endpoint
+        ports = tuple(MeshPort(protocol="tcp", port=port, local=((endpoint, port),)) for port in range(7000, 7100))
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        path = DataPath(own=DataPeer(1, HOST_ADDRESS), peers=(DataPeer(2, "10.99.0.3"),), port=4789, mesh=mesh)
+        assert await overlays.apply(path) == {}
+        assert mesh_rules(path).count("numgen") == 2
+        await world.serve_tcp(task.netns_fd, 7042)
+        assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 7042, within_s=30) == f"7042 {OUTSIDE_ADDRESS}"
+        await overlays.apply(DataPath())
+
+
+async def test_nothing_enters_a_tunnel_at_another_address_or_reaches_the_host_through_the_mesh() -> None:
+    async with two_hosts() as (world, near, far):
+        gateway = await world.network(18)
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
+        assert await near.overlays.apply(replace(near.path_to(far, False), mesh=mesh)) == {}
+        for vni, mac, inner, outer, place, arrives in (
+            (4097, near.endpoint.mac_address, "10.0.1.1", HOST_ADDRESS, near.fd, True),
+            (4097, near.endpoint.mac_address, "10.0.1.1", "172.18.0.1", near.fd, False),
+            (4096, mesh_mac(1), HOST_ADDRESS, HOST_ADDRESS, -1, False),
+        ):
+            with await world.inside(place, udp) as server, await world.inside(world.outside_fd, udp) as client:
+                server.bind(("", 53))
+                client.sendto(tunneled(vni, mac, "10.0.1.2" if place >= 0 else "240.0.0.2", inner), (outer, 4789))
+                assert bool(select.select([server], [], [], 30 if arrives else 0.2)[0]) == arrives
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_a_node_without_a_container_on_a_network_cannot_send_into_it(encrypted: bool) -> None:
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        assert await far.overlays.apply(far.path_to(near, encrypted)) == {}
+        member, third = near.path_to(far, encrypted), DataPeer(3, "10.99.0.3")
+        for remotes, arrives in (
+            (member.tunnels[0].remotes, True),
+            ({"10.0.1.3": ("02:42:0a:00:01:03", third)}, False),
+            ({}, False),
+        ):
+            path = replace(member, peers=(far.peer, third), tunnels=(replace(member.tunnels[0], remotes=remotes),))
+            assert await near.overlays.apply(path) == {}
+            with await world.inside(near.fd, udp) as server, await world.inside(far.fd, udp) as client:
+                server.bind(("", 53))
+                client.sendto(b"?", ("10.0.1.1", 53))
+                assert bool(select.select([server], [], [], 30 if arrives else 0.2)[0]) == arrives
+
+
+async def test_a_new_key_is_used_when_the_other_nodes_know_it() -> None:
+    if not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        await world.serve_tcp(far.fd, 80)
+
+        async def connect() -> None:
+            there, back = near.path_to(far, True), far.path_to(near, True)
+            assert await near.overlays.apply(there) == await far.overlays.apply(back) == {}
+            assert await world.ask_tcp(near.fd, "10.0.1.2", 80, within_s=30) == "80 10.0.1.1"
+
+        await connect()
+        new_key = await near.overlays.use_key(os.urandom(32))
+        await connect()
+        near.peer = replace(near.peer, key=new_key)
+        await connect()
+
+
+def tunneled(vni: int, mac: str, source: str, target: str) -> bytes:
+    """Return VXLAN around an empty datagram to port 53."""
+    head, addresses = bytes.fromhex("4500001c000000004011"), socket.inet_aton(source) + socket.inet_aton(target)
+    checksum = -int.from_bytes(head + addresses) % 0xFFFF
+    ethernet = bytes.fromhex(f"08000000{vni:06x}00{mac.replace(':', '')}0242000000090800")
+    return ethernet + head + checksum.to_bytes(2) + addresses + bytes.fromhex("0035003500080000")
+
+
+async def test_a_node_without_a_key_sends_nothing_of_an_encrypted_network() -> None:
+    async with two_hosts() as (world, near, far):
+        problems = await world.networking.overlays().apply(near.path_to(far, True))
+        assert problems == {NETWORK.network_id: "cannot encrypt the network: the kernel of this node has no WireGuard"}
+        with udp() as client, pytest.raises(PermissionError):
+            client.sendto(tunneled(4097, far.endpoint.mac_address, "10.0.1.1", "10.0.1.2"), (OUTSIDE_ADDRESS, 4789))
+
+
+async def test_the_bridge_forgets_an_address_that_has_left_another_node() -> None:
+    """Its next owner may be a server on this node, which sends nothing before it is asked."""
+    async with two_hosts() as (world, near, far):
+        path = near.path_to(far, False)
+        assert await near.overlays.apply(path) == await far.overlays.apply(far.path_to(near, False)) == {}
+        await world.serve_tcp(far.fd, 80)
+        await world.ask_tcp(near.fd, "10.0.1.2", 80, within_s=30)
+        assert await near.overlays.apply(replace(path, tunnels=(replace(path.tunnels[0], remotes={}),))) == {}
+        assert far.endpoint.mac_address not in subprocess.check_output(["bridge", "fdb"], text=True)
+
+
+async def publish_ipv6(world: World, gateway: NetworkSpec, task: Container) -> tuple[Overlays, frozenset[str]]:
+    """Publish port 80, on which the task listens with both families, as 8080 and 8081. Return what is admitted."""
+    overlays, endpoint = world.networking.overlays(), task.joins[0].endpoint
+    for port, address in ((80, "::"), (81, "::1"), (82, "0.0.0.0"), (83, "::")):
+        await world.serve_tcp(task.netns_fd, port, address=address)
+    ports = tuple(MeshPort(protocol="tcp", port=port, local=((endpoint, 80),)) for port in (8080, 8081))
+    mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+    mesh = replace(mesh, ipv6_ports=ports, bridge_has_ipv6=bool(task.address6))
+    assert await overlays.apply(DataPath(own=DataPeer(1, HOST_ADDRESS), port=4789, mesh=mesh)) == {}
+    return overlays, await overlays.admit_ipv6(task.netns_fd, endpoint, {"80/tcp", "80/udp", "81/tcp", "82/tcp"})
+
+
+@pytest.mark.parametrize("case", ["bridge with IPv6", "no relays", "no forwarding", "port taken"])
+async def test_the_mesh_routes_ipv6_where_the_host_allows_it(case: str) -> None:
+    """WIN-23."""
+    routes = case != "no forwarding"
+    async with open_world(NetworkingOptions(pool_size=1, relays=case != "no relays", forwarding=routes)) as world:
+        gateway = await world.network(18, ipv6=case == "bridge with IPv6")
+        with socket.create_server(("::", 8081 if case == "port taken" else 0), family=socket.AF_INET6):
+            overlays, admitted = await publish_ipv6(world, gateway, await world.container(gateway, 2))
+        assert admitted == ({"80/tcp"} if routes else set())
+        assert (OUTSIDE_ADDRESS6 in await world.ask_tcp(world.outside_fd, HOST_ADDRESS6, 8080, within_s=30)) == routes
+        assert case != "port taken" or not await world.reaches(world.outside_fd, HOST_ADDRESS6, 8081)
+        assert await overlays.host_addresses() == {HOST_ADDRESS, HOST_ADDRESS6}
+        assert await overlays.apply(DataPath()) == {}
+
+
+async def test_ipv6_in_the_mesh_opens_no_other_way() -> None:
+    async with open_world() as world:
+        gateway = await world.network(18, name="docker_gwbridge")
+        task = await world.container(gateway, 2)
+        overlays, _ = await publish_ipv6(world, gateway, task)
+        await world.networking.networks.create(gateway)  # as at a restart of the engine
+        assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS6, 8080, within_s=30) == f"80 {OUTSIDE_ADDRESS6}"
+        assert not await world.reaches(world.outside_fd, IPV6.of_task(task.joins[0].endpoint), 83)
+        with pytest.raises(OSError, match="unreachable"):
+            await world.ask_tcp(task.netns_fd, OUTSIDE_ADDRESS6, 22)
+        own_route = "ip -6 route add default via fe80::1 dev eth0".split()
+        await world.inside(task.netns_fd, lambda: subprocess.run(own_route, check=True))
+        for place, address in ((-1, HOST_ADDRESS6), (world.outside_fd, OUTSIDE_ADDRESS6)):
+            await world.serve_tcp(place, 22, address="::")
+            assert not await world.reaches(task.netns_fd, address, 22)
+        assert await overlays.apply(DataPath()) == {}
+        assert Path(f"/proc/sys/net/ipv6/conf/{bridge_name(gateway)}/disable_ipv6").read_text() == "1\n"
+
+
+async def test_a_late_reply_of_the_relay_does_not_keep_a_flow_from_being_routed() -> None:
+    async with open_world() as world:
+        gateway, overlays = await world.network(18), world.networking.overlays()
+        task = await world.container(gateway, 2)
+        ports = (MeshPort(protocol="udp", port=5353, local=((task.joins[0].endpoint, 53),)),)
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        server, client = [
+            trio.socket.from_stdlib_socket(
+                await world.inside(place, lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
+            )
+            for place in (task.netns_fd, world.outside_fd)
+        ]
+        with server, client, trio.fail_after(30):
+            await server.bind(("::", 53))
+            await overlays.apply(DataPath(mesh=replace(mesh, ipv6_ports=())))
+            await overlays.admit_ipv6(task.netns_fd, task.joins[0].endpoint, {"53/udp"})
+            await client.sendto(b"?", (HOST_ADDRESS6, 5353))
+            _, relay = await server.recvfrom(9)
+            await overlays.apply(DataPath(mesh=replace(mesh, ipv6_ports=ports)))
+            await server.sendto(b"late", relay)
+            assert await client.recv(9) == b"late"
+            await client.sendto(b"?", (HOST_ADDRESS6, 5353))
+            assert (await server.recvfrom(9))[1][0] == OUTSIDE_ADDRESS6
+        await overlays.apply(DataPath())
+
+
+async def test_a_host_keeps_the_route_that_its_router_has_advertised() -> None:
+    def advertise() -> None:
+        subprocess.run("ip address replace fe80::9/64 dev uplink nodad".split(), check=True)
+        with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as router:
+            router.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+            router.sendto(
+                bytes.fromhex("8600000040000708") + bytes(8), ("ff02::1", 0, 0, socket.if_nametoindex("uplink"))
+            )
+
+    def has_route() -> bool:
+        return b"proto ra" in subprocess.check_output(["ip", "-6", "route", "show", "default"])
+
+    async with open_world() as world:
+        with trio.fail_after(30):
+            while not has_route():
+                with contextlib.suppress(OSError):  # The link is not ready yet.
+                    await world.inside(world.outside_fd, advertise)
+                await trio.sleep(0.05)
+        gateway = await world.network(18)
+        overlays, admitted = await publish_ipv6(world, gateway, await world.container(gateway, 2))
+        assert admitted
+        assert has_route()
+        await overlays.apply(DataPath())
+
+
+async def test_a_node_without_a_key_takes_no_clients_for_an_encrypted_mesh() -> None:
+    async with open_world() as world:
+        gateway, overlays = await world.network(18), world.networking.overlays()
+        ports = (MeshPort(protocol="tcp", port=80, remote={2: 1}),)
+        mesh = Mesh(vni=4096, mtu=1390, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        path = DataPath(own=DataPeer(1, HOST_ADDRESS), peers=(DataPeer(2, OUTSIDE_ADDRESS),), port=4789)
+        assert "no WireGuard" in (await overlays.apply(replace(path, mesh=replace(mesh, is_encrypted=True))))["80/tcp"]
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 80, within_s=30)
+        with udp() as client, pytest.raises(PermissionError):
+            client.sendto(tunneled(4096, mesh_mac(2), "10.0.1.1", "240.0.0.2"), (OUTSIDE_ADDRESS, 4789))
+        await overlays.apply(DataPath())
+
+
+async def test_the_mesh_works_on_an_engine_without_a_firewall() -> None:
+    async with open_world(NetworkingOptions(pool_size=1, firewall=False)) as world:
+        gateway = await world.network(18)
+        task = await world.container(gateway, 2)
+        overlays, admitted = await publish_ipv6(world, gateway, task)
+        assert not admitted
+        assert OUTSIDE_ADDRESS in await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080, within_s=30)
+        for address in ("127.0.0.1", "::1"):
+            assert await world.ask_tcp(-1, address, 8080, within_s=30)
+        await world.serve_tcp(-1, 22, address="127.0.0.1")
+        astray = ["sh", "-ec", "ip address flush lo; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet"]
+        await world.inside(task.netns_fd, lambda: subprocess.run(astray, check=True))
+        assert not await world.reaches(task.netns_fd, "127.0.0.1", 22)
+        assert await overlays.apply(DataPath()) == {}
+        assert not await world.reaches(task.netns_fd, "127.0.0.1", 22)
+
+
+async def test_nothing_is_routed_out_of_an_overlay_on_an_engine_without_a_firewall() -> None:
+    async with open_world(NetworkingOptions(pool_size=1, firewall=False)) as world:
+        side = await Side().begin(world, world.networking, 1, HOST_ADDRESS)
+        raw = await world.inside(side.fd, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+        os.close(side.fd)
+        assert await side.overlays.apply(replace(side.path_to(side, False), peers=())) == {}
+        mac = subprocess.check_output(["ip", "-br", "link", "show", bridge_name(NETWORK)], text=True).split()[2]
+        with raw, await world.inside(world.outside_fd, udp) as outside, udp() as host:
+            for server, via, address in ((outside, mac, OUTSIDE_ADDRESS), (host, "01:80:c2:00:00:0e", HOST_ADDRESS)):
+                server.bind(("", 53))
+                raw.sendto(tunneled(0, via, "10.99.0.77", address)[8:], ("eth0", 0))
+                assert not select.select([server], [], [], 0.2)[0]

@@ -1,0 +1,436 @@
+"""Published ports for clients on the host, on other hosts and in containers, in separate namespaces."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import random
+import socket
+import struct
+import subprocess
+import tracemalloc
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.linux.network.publishing import hostports, userland_proxy
+from engine.drivers.linux.network.state import NetworkingOptions
+from engine.errors import PortError
+from tests.support.network.netns import (
+    HOST_ADDRESS,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_ADDRESS6,
+    World,
+    link_names,
+    mended,
+    new_networking,
+    open_world,
+    published,
+    running,
+)
+
+pytestmark = pytest.mark.root
+HOST = -1
+
+
+@pytest.mark.parametrize("host_address", [HOST_ADDRESS, "127.0.0.1", "172.18.0.1"])
+async def test_a_published_port_answers_at_every_address_of_the_host(world: World, host_address: str) -> None:
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(8080))
+    await world.serve_tcp(one.netns_fd, 80)
+    assert (await world.ask_tcp(HOST, host_address, 8080)).startswith("80 ")
+
+
+async def test_a_published_port_answers_another_host_and_shows_its_address(world: World) -> None:
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(8080))
+    await world.serve_tcp(one.netns_fd, 80)
+    assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080) == "80 10.99.0.2"
+
+
+@pytest.mark.parametrize("host_address", [HOST_ADDRESS, "172.18.0.1"])
+async def test_a_published_port_answers_siblings_and_the_container_itself(world: World, host_address: str) -> None:
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(8080))
+    two = await world.container(spec, 3)
+    await world.serve_tcp(one.netns_fd, 80)
+    assert (await world.ask_tcp(two.netns_fd, host_address, 8080)).startswith("80 ")
+    assert (await world.ask_tcp(one.netns_fd, host_address, 8080)).startswith("80 ")
+
+
+async def test_a_published_port_answers_a_container_of_another_network(world: World) -> None:
+    one = await world.container(await world.network(18), 2, published(8080))
+    two = await world.container(await world.network(19), 2)
+    await world.serve_tcp(one.netns_fd, 80)
+    assert (await world.ask_tcp(two.netns_fd, HOST_ADDRESS, 8080)).startswith("80 ")
+    assert (await world.ask_tcp(two.netns_fd, "172.19.0.1", 8080)).startswith("80 ")
+
+
+async def test_a_published_udp_port_answers(world: World) -> None:
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(5353, 53, "udp"))
+    await world.serve_udp(one.netns_fd, 53)
+    assert await world.ask_udp(HOST, "127.0.0.1", 5353) == "53 hello"
+    assert await world.ask_udp(world.outside_fd, HOST_ADDRESS, 5353) == "53 hello"
+    assert await world.ask_udp(one.netns_fd, HOST_ADDRESS, 5353) == "53 hello"
+
+
+async def test_a_port_published_at_one_address_answers_only_there(world: World) -> None:
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(8080, host_ip="127.0.0.1"))
+    await world.serve_tcp(one.netns_fd, 80)
+    assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80 ")
+    assert not await world.reaches(world.outside_fd, HOST_ADDRESS, 8080)
+    assert not await world.reaches(HOST, HOST_ADDRESS, 8080)
+
+
+async def test_containers_can_not_reach_what_listens_on_the_hosts_loopback(world: World) -> None:
+    spec = await world.network(18)
+    one = await world.container(spec, 2)
+    await world.serve_tcp(HOST, 9000, address="127.0.0.1")
+
+    def to_host_loopback() -> None:
+        # A container with CAP_NET_ADMIN can send to 127.0.0.1 through the bridge.
+        os.system(
+            "ip addr del 127.0.0.1/8 dev lo; sysctl -qw net.ipv4.conf.eth0.route_localnet=1;"
+            "ip route del local 127.0.0.0/8 table local 2>/dev/null; ip route add 127.0.0.1 via 172.18.0.1"
+        )
+
+    await world.inside(one.netns_fd, to_host_loopback)
+    assert not await world.reaches(one.netns_fd, "127.0.0.1", 9000)
+
+
+async def test_a_port_a_foreign_process_listens_on_is_refused_in_dockers_words_and_nothing_leaks(world: World) -> None:
+    spec = await world.network(18)
+    await world.serve_tcp(HOST, 8080)
+    before = link_names()
+    with pytest.raises(PortError) as refused:
+        await world.container(spec, 2, published(8081), published(8080))
+    assert refused.value.errno == errno.EADDRINUSE
+    assert refused.value.message.startswith("driver failed programming external connectivity on endpoint web (")
+    assert refused.value.message.endswith(
+        "failed to bind host port for 0.0.0.0:8080:172.18.0.2:80/tcp: address already in use"
+    )
+    assert link_names() == before
+    assert (await world.networking.networks.inventory()).ports == ()
+    await world.container(spec, 2, published(8081))
+
+
+async def test_a_published_port_can_not_be_taken_by_a_foreign_process(world: World) -> None:
+    await world.container(await world.network(18), 2, published(8080), published(5353, 53, "udp"))
+    for kind, port in ((socket.SOCK_STREAM, 8080), (socket.SOCK_DGRAM, 5353)):
+        with socket.socket(socket.AF_INET, kind) as foreign, pytest.raises(OSError, match="in use"):
+            foreign.bind(("0.0.0.0", port))
+
+
+async def test_published_ports_survive_the_engine_and_are_adopted(namespace: None) -> None:
+    async with open_world() as world:
+        spec: NetworkSpec = await world.network(18)
+        one = await world.container(spec, 2, published(8080))
+        await world.serve_tcp(one.netns_fd, 80)
+        # A second driver takes over after the first has closed its sockets, as in a restart of the engine.
+        for held in list(world.networking.sandboxes._held.values()):
+            for reservation in held.reservations:
+                reservation.close()
+        assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
+        second = new_networking(NetworkingOptions(pool_size=1))
+        async with running(second):
+            assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
+            await second.networks.create(spec)
+            await second.sandboxes.adopt(one.container_id, os.getpid(), one.joins)
+            with socket.socket() as foreign, pytest.raises(OSError, match="in use"):
+                foreign.bind(("0.0.0.0", 8080))
+            assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
+
+
+async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: World) -> None:
+    spec = await world.network(18)
+    one = await world.container(
+        spec, 2, published(8080), published(8080, host_ip="::"), published(5353, 53, "udp", host_ip="::")
+    )
+    await world.serve_tcp(one.netns_fd, 80)
+    await world.serve_udp(one.netns_fd, 53)
+    assert await world.ask_tcp(HOST, "::1", 8080) == "80 172.18.0.1"
+    assert await world.ask_tcp(world.outside_fd, "fd99::1", 8080) == "80 172.18.0.1"
+    assert await world.ask_udp(HOST, "::1", 5353) == "53 hello"
+    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    assert not await world.reaches(HOST, "::1", 8080)
+
+
+@pytest.mark.parametrize("others", [0, 20])
+async def test_a_udp_flow_from_before_follows_a_port_when_it_is_published_and_when_it_moves(
+    world: World, others: int
+) -> None:
+    """others: ports that are published together with it."""
+    spec = await world.network(18)
+    opened = await world.inside(world.outside_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+    opened.setblocking(False)
+    with trio.socket.from_stdlib_socket(opened) as client:
+        await client.connect((HOST_ADDRESS, 5353))
+
+        async def ask() -> str:
+            with trio.fail_after(3):
+                await client.send(b"hello")
+                return (await client.recv(100)).decode()
+
+        with pytest.raises(ConnectionRefusedError):
+            await ask()
+        more = [published(6000 + number, protocol="udp") for number in range(others)]
+        one = await world.container(spec, 2, published(5353, 53, "udp"), *more)
+        await world.serve_udp(one.netns_fd, 53)
+        assert await ask() == "53 hello"
+        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+        two = await world.container(spec, 3, published(5353, 54, "udp"), *more)
+        await world.serve_udp(two.netns_fd, 54)
+        assert await ask() == "54 hello"
+
+
+async def test_connections_that_say_nothing_do_not_close_a_relayed_port_to_others(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client that uses all connections loses those that were idle longest."""
+    monkeypatch.setattr(userland_proxy, "_connections_max", lambda: 20)
+    async with open_world() as world:
+        ports = (published(8080, host_ip="::1"), published(5353, 53, "udp", host_ip="::1"))
+        one = await world.container(await world.network(18), 2, *ports)
+        await world.serve_tcp(one.netns_fd, 80)
+        await world.serve_udp(one.netns_fd, 53)
+        with contextlib.ExitStack() as silent:
+            for _ in range(100):
+                client = silent.enter_context(trio.socket.socket(socket.AF_INET6))
+                await client.connect(("::1", 8080))
+            with trio.fail_after(3):
+                assert await world.ask_tcp(HOST, "::1", 8080) == "80 172.18.0.1"
+            for _ in range(100):
+                assert await world.ask_udp(HOST, "::1", 5353) == "53 hello"
+
+
+async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: World) -> None:
+    one = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(one.netns_fd, lambda: socket.create_server(("", 80)))
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    payload = os.urandom(8 << 20)
+    with trio.socket.from_stdlib_socket(server) as listener, contextlib.ExitStack() as sockets:
+        clients = [sockets.enter_context(trio.socket.socket(socket.AF_INET6)) for _ in range(5)]
+        sent = dict.fromkeys(clients, 0)
+        tracemalloc.start()
+        sockets.callback(tracemalloc.stop)
+        for client in clients:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+            await client.connect(("::1", 8080))
+            with trio.move_on_after(0.2):
+                while sent[client] < len(payload):
+                    sent[client] += await client.send(memoryview(payload)[sent[client] :])
+        assert max(trace.size for trace in tracemalloc.take_snapshot().traces) < 32768
+        clients[0].shutdown(socket.SHUT_WR)
+        accepted = trio.SocketStream(sockets.enter_context((await listener.accept())[0]))
+        assert b"".join([chunk async for chunk in accepted]) == payload[: sent[clients[0]]]
+
+
+async def test_a_client_with_many_connections_does_not_displace_an_idle_one_of_another(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(userland_proxy, "_connections_max", lambda: 20)
+    async with open_world(NetworkingOptions(firewall=False, pool_size=1)) as world:
+        one = await world.container(await world.network(18), 2, published(8080))
+        await world.serve_tcp(one.netns_fd, 80)
+        with trio.socket.socket() as idle, contextlib.ExitStack() as flood:
+            await idle.connect((HOST_ADDRESS, 8080))
+            for _ in range(60):
+                await flood.enter_context(trio.socket.socket()).connect(("127.0.0.1", 8080))
+            assert await world.ask_tcp(HOST, "127.0.0.1", 8080) == "80 172.18.0.1"
+            await idle.send(b"hello")
+            assert await idle.recv(100) == b"80 172.18.0.1"
+
+
+async def test_what_clients_of_a_relayed_port_do_at_random_ends_their_connection_alone(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    chance = random.Random(7)
+    numbers = ((8080, 80, "tcp"), (81, 81, "tcp"), (5353, 53, "udp"))
+    ports = [published(*each, host_ip="::1") for each in numbers]
+    one = await world.container(await world.network(18), 2, *ports)
+    await world.serve_tcp(one.netns_fd, 80)
+    await world.serve_udp(one.netns_fd, 53)
+    for _ in range(200):
+        kind, port = chance.choice([(socket.SOCK_STREAM, 8080), (socket.SOCK_STREAM, 81), (socket.SOCK_DGRAM, 5353)])
+        with trio.socket.socket(socket.AF_INET6, kind) as client:
+            await client.connect(("::1", port))
+            with contextlib.suppress(OSError), trio.move_on_after(0.01):
+                for _ in range(chance.randrange(3)):
+                    await client.send(chance.randbytes(chance.choice([0, 1, 60000])))
+                if kind == socket.SOCK_STREAM and chance.random() < 0.5:
+                    client.shutdown(socket.SHUT_WR)
+                    await client.recv(10)
+            if chance.random() < 0.5:  # closed by a reset
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    assert await world.ask_tcp(HOST, "::1", 8080) == "80 172.18.0.1"
+    assert await world.ask_udp(HOST, "::1", 5353) == "53 hello"
+    assert not [record for record in caplog.records if record.name == "ishmael.bulkhead"]
+
+
+async def test_without_a_firewall_no_rules_are_written_and_published_ports_are_relayed(namespace: None) -> None:
+    """NET-17."""
+    async with open_world(NetworkingOptions(firewall=False, pool_size=1)) as world:
+        spec = await world.network(18)
+        one = await world.container(spec, 2, published(8080), published(5353, 53, "udp"))
+        await world.serve_tcp(one.netns_fd, 80)
+        await world.serve_udp(one.netns_fd, 53)
+        assert await world.ask_tcp(HOST, "127.0.0.1", 8080) == "80 172.18.0.1"
+        assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080) == "80 172.18.0.1"
+        assert await world.ask_udp(world.outside_fd, HOST_ADDRESS, 5353) == "53 hello"
+        assert os.popen("nft list ruleset").read() == ""
+        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+        await world.networking.networks.remove(spec)
+        socket.create_server(("0.0.0.0", 8080)).close()
+
+
+async def test_without_relays_the_port_is_reserved_but_only_dnat_leads_to_it(namespace: None) -> None:
+    """NET-15."""
+    async with open_world(NetworkingOptions(relays=False, pool_size=1)) as world:
+        one = await world.container(await world.network(18), 2, published(8080), published(8080, host_ip="::"))
+        await world.serve_tcp(one.netns_fd, 80)
+        assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
+        assert not await world.reaches(HOST, "::1", 8080)
+
+
+async def test_a_published_sctp_port_answers_another_host_and_a_sibling(world: World) -> None:
+    """NET-13. Only DNAT: from the host's loopback there is no relay."""
+    try:
+        socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP).close()
+    except OSError:
+        pytest.skip("this kernel has no SCTP")
+    spec = await world.network(18)
+    container = await world.container(spec, 2, published(8080, protocol="sctp"))
+    sibling = await world.container(spec, 3)
+
+    def opened() -> socket.socket:
+        return socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP)
+
+    def listening() -> socket.socket:
+        server = opened()
+        server.bind(("0.0.0.0", 80))
+        server.listen()
+        return server
+
+    server = await world.inside(container.netns_fd, listening)
+    for netns_fd in (world.outside_fd, sibling.netns_fd):
+        with await world.inside(netns_fd, opened) as client:
+            client.settimeout(5)
+            await trio.to_thread.run_sync(client.connect, (HOST_ADDRESS, 8080))
+            answering, _ = server.accept()
+            with answering:
+                answering.sendall(b"hello")
+            assert client.recv(100) == b"hello"
+    server.close()
+
+
+async def test_a_port_of_a_container_with_ipv6_answers_at_the_hosts_link_local_address(world: World) -> None:
+    one = await world.container(await world.network(18, ipv6=True), 2, published(8080, host_ip="::"))
+    await world.serve_tcp(one.netns_fd, 80, address="::")
+
+    def link_local() -> str:
+        listed = subprocess.run(["ip", "-6", "-o", "addr", "show", "dev", "uplink"], capture_output=True, text=True)
+        return next((word for word in listed.stdout.split() if word.startswith("fe80")), "").partition("/")[0]
+
+    with trio.fail_after(5):
+        while not (address := await world.inside(HOST, link_local)) or not await world.inside(HOST, usable):
+            await trio.sleep(0.05)
+        while not await world.inside(world.outside_fd, usable):
+            await trio.sleep(0.05)
+    scope = await world.inside(world.outside_fd, lambda: socket.if_nametoindex("uplink"))
+    opened = await world.inside(world.outside_fd, lambda: socket.socket(socket.AF_INET6))
+    opened.setblocking(False)
+    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(3):
+        await client.connect((address, 8080, 0, scope))
+        await client.send(b"hello")
+        assert (await client.recv(100)).startswith(b"80 ")
+
+
+def usable() -> bool:
+    """Whether the link-local address of the cable can be used."""
+    listed = subprocess.run(["ip", "-6", "addr", "show", "dev", "uplink"], capture_output=True, text=True).stdout
+    return "fe80" in listed and "tentative" not in listed
+
+
+async def test_a_network_leaves_the_host_under_the_address_it_names(world: World) -> None:
+    subprocess.run(["ip", "addr", "add", "10.99.0.77/24", "dev", "uplink"], check=True)
+    subprocess.run(["ip", "addr", "add", "fd99::77/64", "dev", "uplink", "nodad"], check=True)
+    options = {"com.docker.network.host_ipv4": "10.99.0.77", "com.docker.network.host_ipv6": "fd99::77"}
+    spec = await world.network(18, ipv6=True, options=options)
+    one = await world.container(spec, 2)
+    await world.serve_tcp(world.outside_fd, 7000)
+    await world.serve_tcp(world.outside_fd, 7001, address="::")
+    assert await world.ask_tcp(one.netns_fd, OUTSIDE_ADDRESS, 7000) == "7000 10.99.0.77"
+    assert await world.ask_tcp(one.netns_fd, OUTSIDE_ADDRESS6, 7001) == "7001 fd99::77"
+    assert await mended(world.networking, spec, one) == []
+    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    await world.networking.networks.remove(spec)
+    assert await mended(world.networking) == []
+
+
+async def test_trusted_interfaces_reach_published_ports_at_the_containers_address(world: World) -> None:
+    options = {"com.docker.network.bridge.trusted_host_interfaces": "eth7:uplink"}
+    spec = await world.network(18, options=options)
+    trusting = await world.container(spec, 2, published(8080))
+    other = await world.container(await world.network(19), 2, published(8081))
+    for container in (trusting, other):
+        await world.serve_tcp(container.netns_fd, 80)
+        await world.serve_tcp(container.netns_fd, 81)
+    assert await world.ask_tcp(world.outside_fd, trusting.address, 80) == f"80 {OUTSIDE_ADDRESS}"
+    assert not await world.reaches(world.outside_fd, trusting.address, 81)
+    assert not await world.reaches(world.outside_fd, other.address, 80)
+    await world.networking.sandboxes.leave(trusting.container_id, trusting.joins, sandbox_gone=False)
+    assert "10.99" not in os.popen("nft list set ip ishmael opened").read()
+    assert trusting.address not in os.popen("nft list set ip ishmael opened").read()
+
+
+async def test_the_engines_own_changes_do_not_cause_a_check(world: World) -> None:
+    inspector = world.networking.inspector
+    spec = await world.network(18)
+    one = await world.container(spec, 2, published(8080))
+    world.end(one)
+    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=True)
+    await world.networking.networks.remove(spec)
+    await world.container(await world.network(19, ipv6=True), 2, published(8080))
+    with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+        await inspector.wait_for_change()
+    await trio.run_process(["nft", "flush ruleset"])
+    with trio.fail_after(10):
+        await inspector.wait_for_change()
+
+
+@pytest.mark.parametrize("was_published", [True, False])
+async def test_a_client_whose_first_packet_was_lost_reaches_the_next_container(
+    world: World, was_published: bool
+) -> None:
+    """The packet went to the previous container, or arrived between the reservation of the port and its publication."""
+    spec = await world.network(18)
+    silence = [
+        "nft",
+        "add table ip silence; add chain ip silence in { type filter hook input priority 0; policy drop; }",
+    ]
+    previous = await world.container(spec, 2, *([published(8080)] if was_published else []))
+    await world.inside(previous.netns_fd, lambda: subprocess.run(silence, check=True))
+    reservation = None if was_published else hostports.reserve(published(8080), "", relayed=False)
+    with await world.inside(world.outside_fd, socket.socket) as client:
+        client.setblocking(False)
+        assert client.connect_ex((HOST_ADDRESS, 8080)) == errno.EINPROGRESS
+        with trio.fail_after(10):
+            while "dport=8080" not in await world.inside(HOST, Path("/proc/thread-self/net/nf_conntrack").read_text):
+                await trio.sleep(0.01)
+        if reservation is not None:
+            reservation.close()
+        successor = await world.container(spec, 3)
+        await world.serve_tcp(successor.netns_fd, 80)
+        await world.networking.sandboxes.withdraw(previous.container_id, previous.joins[0])
+        await world.networking.sandboxes.publish(
+            successor.container_id, replace(successor.joins[0], ports=(published(8080),))
+        )
+        with trio.fail_after(20):
+            await trio.lowlevel.wait_writable(client)
+        assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0

@@ -1,0 +1,1 @@
+"""The Engine API as a whole, and the clients that use it."""

@@ -1,0 +1,256 @@
+"""Every capability that the builder announces is served. Clients rely on the list, and do not check their results."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Mapping
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from engine.builder.server.bridge import FRONTEND_CAPABILITIES, GRAPH_CAPABILITIES, SERVICE, status_of
+from engine.dockerfile.steps import Output, Step, assemble
+from engine.llb import operations as op
+from engine.llb.graph import Metadata, Resources, to_definition
+from engine.rpc import grpc
+from engine.rpc.http2 import Connection
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
+from tests.e2e.builder.test_classic import write
+from tests.e2e.builder.test_protocol import BUSYBOX, CONTROL, calling, run, step
+from tests.linux.test_git import git
+from tests.support.engine import Engine
+from tests.support.network.neighbour_host import standing_in
+
+pytestmark = pytest.mark.root
+IMAGE = "docker-image://docker.io/library/busybox:latest"
+FILES = run("mkdir -p /s/d; touch /s/a.txt /s/b.txt /s/c.md /s/d/old")
+_references = (f"capability-{number}" for number in itertools.count())
+
+
+def check(
+    script: str,
+    *mounts: op.Mount,
+    below: Output = BUSYBOX,
+    files: Output = FILES,
+    metadata: Metadata = Metadata(),
+    **fields: Any,
+) -> Output:
+    """Return a step that fails unless the script succeeds. Its input 1 is `files`."""
+    process = op.Process(args=("/bin/sh", "-ec", script), cwd="/", **fields)
+    operation = op.Exec(process=process, mounts=(op.Mount(dest="/"), *mounts), network=op.Network.NONE)
+    return Output(Step(operation=operation, sources=(below, files), metadata=metadata))
+
+
+def edited(**change: Any) -> Output:
+    """Return FILES after one action, which copies from FILES too."""
+    return step(op.File(actions=(op.FileAction(secondary_input=0 if "copy" in change else op.NONE, **change),)), FILES)
+
+
+def copied(source: str, destination: str, **options: Any) -> Output:
+    return edited(copy=op.Copy(src=source, dest=destination, mode=op.NONE, timestamp=op.NONE, **options))
+
+
+def mount(**fields: Any) -> op.Mount:
+    return op.Mount(**{"dest": "/m", "input": op.NONE, "output": op.NONE, **fields})
+
+
+MEMORY_LIMIT = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes"
+SUCCEEDING: Mapping[str, Output] = {
+    "exec.meta.base": check('test "$A $(id -u) $(hostname)" = "b 7 h"', env=("A=b",), user="7", hostname="h"),
+    "exec.meta.network": check("test $(ls /sys/class/net | grep -c eth) = 0"),
+    "exec.meta.proxyenv": check("test $http_proxy$HTTP_PROXY = pp", proxy_env=op.ProxyEnv(http_proxy="p")),
+    "exec.meta.setsdefaultpath": check("grep -q PATH=/ /proc/1/environ"),
+    "exec.meta.ulimit": check("test $(ulimit -n) = 77", ulimits=(op.Ulimit(name="nofile", soft=77, hard=77),)),
+    "exec.meta.linux.resources exec.cgroup": check(
+        f"{MEMORY_LIMIT} | grep -x {64 << 20}", metadata=Metadata(resources=Resources(memory=64 << 20))
+    ),
+    "exec.meta.removemountstubs.recursive": check(
+        "test ! -e /deep", below=check("true", mount(dest="/deep/er", type=op.MountType.TMPFS), remove_mount_stubs=True)
+    ),
+    "exec.mount.bind exec.mount.selector exec.mount.bind.readwrite-nooutput": check(
+        "rm /m/a.txt", mount(input=1, selector="/s")
+    ),
+    "exec.mount.tmpfs exec.mount.tmpfs.size": check(
+        "grep '/m tmpfs.*size=64k' /proc/mounts", mount(type=op.MountType.TMPFS, tmpfs=op.TmpfsOptions(size=64 << 10))
+    ),
+    "exec.validexitcode": check("exit 3", valid_exit_codes=(3,)),
+    "passthroughop": check("test -d /s", below=step(op.Passthrough("test", (1,)), BUSYBOX, FILES)),
+    "file.base": check("test $(cat /f) = x", below=edited(mkfile=op.MakeFile(path="/f", mode=0o644, data=b"x"))),
+    "file.rm.wildcard": check(
+        'test "$(echo /s/*)" = "/s/c.md /s/d"', below=edited(rm=op.Remove(path="/s/*.txt", wildcard=True))
+    ),
+    "file.symlink.create": check(
+        "test $(readlink /l) = t", below=edited(symlink=op.Symlink(old_path="t", new_path="/l"))
+    ),
+    "file.copy.includeexcludepatterns": check(
+        "test $(ls /t) = a.txt", below=copied("/s", "/t", include=("*.txt",), exclude=("b*",), dir_contents=True)
+    ),
+    "file.copy.modestring": check("test $(stat -c %a /t) = 744", below=copied("/s/a.txt", "/t", mode_text="u+x")),
+    "file.copy.alwaysreplaceexistingdestpaths": check(
+        "test -d /s/a.txt", below=copied("/s/d", "/s/a.txt", dir_contents=True, always_replace=True)
+    ),
+}
+FAILING: Mapping[str, tuple[Output, str]] = {
+    "source.image.resolvemode": (step(op.Source(IMAGE, {"image.resolvemode": "pull"})), "docker.io"),
+    "source.image.checksum": (step(op.Source(IMAGE, {"image.checksum": "sha256:0"})), "expected checksum"),
+    "source.http.auth": (step(op.Source("http://a/b", {"http.authheadersecret": "none"})), "auth secret none"),
+    "file.copy.requiredpaths": (copied("/s", "/t", required=("/s/missing",)), "/s/missing"),
+}
+"""Capabilities that show in an error."""
+BELOW = """
+source.local source.local.sessionid source.local.includepatterns source.local.excludepatterns source.local.followpaths
+source.http.perm soruce.http.uidgid source.http.header source.git.keepgitdir source.git.mtime source.git.skipsubmodules
+solve.base resolveimage resolveimage.resolvemode source.metaresolver statfile gateway.evaluate frontend.inputs
+gateway.warnings exporter.multiple
+"""
+"""Capabilities that the other tests of this module try."""
+ELSEWHERE = {
+    "source.image meta.description meta.ignorecache constraints": "test_an_image_is_built_and_found_again",
+    "source.local.differ": "test_a_dockerfile_and_its_ignore_file_are_read_again_at_equal_size_and_time",
+    "source.local.unique source.local.sharedkeyhint": "test_a_context_that_changes_is_sent_as_far_as_it_did",
+    "source.http source.http.checksum": "test_add_brings_files_behind_urls",
+    "source.git source.git.fullurl source.git.subdir": "test_a_context_is_a_repository",
+    "source.git.checksum": "test_what_is_not_there_is_said_so",
+    "source.ocilayout exporter.image.annotations": "test_a_layout_in_a_folder_is_the_base_of_another_build",
+    "source.policy": "test_a_policy_denies_and_replaces_sources",
+    "source.policy.session": "test_the_policy_of_a_new_buildx_is_obeyed",
+    "exec.meta.security": "test_both_must_allow_all_privileges",
+    "exec.mount.cache exec.mount.cache.sharing": "test_cache_mounts_outlive_builds_and_are_in_no_image",
+    "exec.mount.secret exec.secretenv": "test_secrets_are_seen_and_never_kept",
+    "exec.mount.ssh": "test_an_ssh_agent_answers_a_step",
+    "mergeop diffop source.buildop.llbfilename": "test_the_socket_serves_graphs_and_requests_on_one_connection",
+    "platform returnmap proto.refarray exporter.image.attestations": "test_several_platforms_are_one_index",
+    "reference.attestations": "test_a_scanner_writes_the_sbom",
+    "exporter.sourcedateepoch": "test_a_build_is_reproducible",
+    "importcaches": "test_a_cache_spares_another_engine_all_stages",
+    "cache.gha": "test_the_newest_cache_of_github_actions_is_used",
+    "gc.freespacefilter": "test_room_is_made_by_what_was_used_longest_ago",
+    "return readfile readdir gateway.solve.evaluate": "test_an_image_is_the_frontend_and_has_no_privileges",
+    "reference.output gateway.solve.metadata": "test_baked_targets_share_a_context_and_build_on_each_other",
+}
+"""Capabilities, and the start of the name of the test in another module that uses them."""
+WITHOUT_A_TEST = "exec.meta.cgroup.parent source.git.httpauth source.git.mountsshsock frontend.caps cache.s3"
+"""`cache.s3` is announced only so that buildx shows the engine's refusal. Do not add to this list."""
+
+
+def test_every_capability_is_accounted_for() -> None:
+    tested = " ".join((*SUCCEEDING, *FAILING, BELOW, *ELSEWHERE, WITHOUT_A_TEST)).split()
+    assert sorted(tested) == sorted((*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES))
+    files = [
+        path
+        for pattern in ("*/builder/*.py", "*/test_build*.py", "*/test_git.py", "unit/llb/*.py")
+        for path in Path(__file__).parents[2].glob(pattern)
+    ]
+    sources = "".join(path.read_text() for path in files)
+    assert [name for name in ELSEWHERE.values() if f"def {name}" not in sources] == []
+
+
+async def solve(engine: Engine, result: Output) -> str:
+    """Return the error; "" if there is none."""
+    request = pb.SolveRequest(ref=next(_references), definition=to_definition(assemble(result)))
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        try:
+            await caller.call(f"{CONTROL}/Solve", encode(request))
+        except grpc.Status as status:
+            return status.message
+    return ""
+
+
+async def test_the_capabilities_of_steps(engine: Engine) -> None:
+    errors = {name: error for name, result in SUCCEEDING.items() if (error := await solve(engine, result))}
+    assert errors == {}
+    assert [name for name, (result, error) in FAILING.items() if error not in await solve(engine, result)] == []
+
+
+async def test_the_options_of_a_local_source_reach_its_session(engine: Engine) -> None:
+    method = "/moby.filesync.v1.FileSync/DiffCopy"
+
+    async def refuse(call: grpc.Call) -> None:
+        names = ("dir-name", "include-patterns", "exclude-patterns", "followpaths")
+        raise grpc.Status(grpc.UNKNOWN, " ".join(call.metadata[name] for name in names))
+
+    stream = await trio.open_unix_socket(engine.socket)
+    headers = f"Upgrade: h2c\r\nX-Docker-Expose-Session-Uuid: other\r\nX-Docker-Expose-Session-Grpc-Method: {method}"
+    await stream.send_all(f"POST /session HTTP/1.1\r\nHost: d\r\nConnection: Upgrade\r\n{headers}\r\n\r\n".encode())
+    head = b""
+    while not head.endswith(b"\r\n\r\n"):
+        head += await stream.receive_some(1)
+    options = {"local.includepattern": '["i"]', "local.excludepatterns": '["e"]', "local.followpaths": '["f"]'}
+    async with stream, trio.open_nursery() as nursery:
+        await nursery.start(Connection(stream, grpc.server({method: refuse}, status_of)).run)
+        error = await solve(engine, step(op.Source("local://name", {**options, "local.session": "other"})))
+        nursery.cancel_scope.cancel()
+    assert "name i e f" in error
+
+
+async def test_the_options_of_remote_sources(engine: Engine, tmp_path: Path) -> None:
+    class Files(SimpleHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if self.path == "/accept":
+                self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Accept']}".encode())
+            else:
+                super().do_GET()
+
+    write(tmp_path, {".gitmodules": '[submodule "s"]\npath = s\nurl = http://127.0.0.1:1/s'})
+    git(tmp_path, "init", "-q", "-b", "main")
+    git(tmp_path, "add", "-A")
+    git(tmp_path, "update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},s")
+    git(tmp_path, "commit", "-q", "-m", "x")
+    git(tmp_path, "update-server-info")
+    with standing_in(engine.name):
+        server = ThreadingHTTPServer(("127.0.0.1", 0), partial(Files, directory=str(tmp_path)))
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    url, committed_at = f"http://127.0.0.1:{server.server_port}", git(tmp_path, "log", "--format=%ct")
+    file_options = {"http.perm": "0640", "http.uid": "7", "http.gid": "8", "http.header.Accept": "x"}
+    git_options = {"git.keepgitdir": "true", "git.skipsubmodules": "true", "git.mtime": "commit"}
+    scripts = {
+        "test $(stat -c %a:%u:%g accept):$(cat accept) = 640:7:8:x": op.Source(f"{url}/accept", file_options),
+        f"test -d .git; stat -c %Y.%y .gitmodules | grep '^{committed_at}.*[.]000000000'": (
+            op.Source("git://repository", {"git.fullurl": f"{url}/.git", **git_options})
+        ),
+    }
+    with server:
+        errors = [
+            await solve(engine, check(f"cd /m; {script}", mount(input=1), files=step(source)))
+            for script, source in scripts.items()
+        ]
+        server.shutdown()
+    assert errors == ["", ""]
+
+
+async def test_the_calls_of_a_frontend(engine: Engine) -> None:
+    reference, definition = next(_references), to_definition(assemble(FILES))
+    exporters = [pb.Exporter(type="moby", attributes={"name": name}) for name in ("one", "two")]
+
+    async def ask(method: str, request: Any, answer: type[Any] = pb.Data) -> Any:
+        metadata = (("buildkit-controlapi-buildid", reference),)
+        return decode(await caller.call(f"{SERVICE}/{method}", encode(request), metadata), answer)
+
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller, trio.open_nursery() as nursery:
+        request = pb.SolveRequest(ref=reference, frontend_inputs={"files": definition}, exporters=exporters)
+        nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(request))
+        assert (await ask("Inputs", pb.Data(), pb.Inputs)).definitions["files"] == definition
+        result = (await ask("Solve", pb.BridgeSolveRequest(definition=definition), pb.BridgeSolveResponse)).result
+        await ask("Evaluate", pb.EvaluateRequest(ref=result.ref.id))
+        stat = (await ask("StatFile", pb.StatRequest(ref=result.ref.id, path="/s/c.md"), pb.StatResponse)).stat
+        assert (stat.path, stat.mode) == ("c.md", 0o644)
+        config = (
+            await ask("ResolveImageConfig", pb.ResolveConfigRequest(ref="busybox"), pb.ResolveConfigResponse)
+        ).config
+        meta = await ask("ResolveSourceMeta", pb.SourceMetaRequest(source={"identifier": IMAGE}), pb.SourceMetaResponse)
+        assert b"rootfs" in config and meta.image.config == config
+        with pytest.raises(grpc.Status, match="docker.io"):
+            await ask("ResolveImageConfig", pb.ResolveConfigRequest(ref="busybox", mode="pull"))
+        await ask("Warn", pb.WarnRequest(short=b"careful"))
+        await ask("Return", pb.ReturnRequest(result=result))
+        status = caller.open(f"{CONTROL}/Status")
+        await status.send(grpc.framed(encode(pb.StatusRequest(ref=reference))), end=True)
+        batches = [decode(message, pb.StatusResponse) async for message in grpc.Messages(status)]
+    assert [warning.short for batch in batches for warning in batch.warnings] == [b"careful"]
+    assert engine.json("/images/one/json")["RootFS"] == engine.json("/images/two/json")["RootFS"]

@@ -1,0 +1,346 @@
+"""`docker build` with Docker's classic protocol, `POST /build`: the CLI with DOCKER_BUILDKIT=0, docker-py, and other
+clients."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import subprocess
+import tarfile
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import docker
+import pytest
+from docker.errors import BuildError
+
+from tests.support.engine import Engine
+from tests.support.servers.registry import old_cli, tool
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def client(engine: Engine) -> Iterator[docker.DockerClient]:
+    client = docker.DockerClient(base_url=engine.host, timeout=60)
+    yield client
+    client.close()
+
+
+def write(folder: Path, files: Mapping[str, str]) -> Path:
+    for name, text in files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    return folder
+
+
+def build(engine: Engine, folder: Path, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    """`DOCKER_BUILDKIT=0 docker build`."""
+    done = subprocess.run(
+        [tool("docker"), "build", *arguments, str(folder)],
+        env={**engine.environment, "DOCKER_BUILDKIT": "0"}, capture_output=True, text=True, timeout=60, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0 or not check, done.stdout + done.stderr
+    return done
+
+
+def context(files: Mapping[str, str]) -> bytes:
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as tar:
+        for name, text in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.uid = len(text.encode()), 1000
+            tar.addfile(entry, io.BytesIO(text.encode()))
+    return out.getvalue()
+
+
+def post(engine: Engine, files: Mapping[str, str], query: str = "") -> tuple[int, list[dict[str, Any]]]:
+    status, body = engine.request("POST", f"/build?{query}", context(files))
+    return status, [json.loads(line) for line in body.splitlines() if line.strip()]
+
+
+def test_an_image_is_built_run_and_found_again(engine: Engine, tmp_path: Path) -> None:
+    """BLD-01, BLD-07: steps are reported in order, and the same build again runs none."""
+    dockerfile = """FROM busybox
+ARG who=nobody
+WORKDIR /app
+COPY . .
+RUN echo "for $who" > made && ls > list
+CMD ["cat", "made", "list"]
+"""
+    write(tmp_path, {"Dockerfile": dockerfile, "a": "1", ".dockerignore": "Dockerfile\n.dockerignore\n"})
+    first = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you").stdout
+    assert "Step 5/6 : RUN echo" in first and "Using cache" not in first
+    assert "Successfully tagged web:latest" in first
+    assert engine.out("run", "--rm", "web") == "for you\na\nlist\nmade"
+    image = engine.out("images", "-q", "web")
+    again = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you").stdout
+    assert again.count("Using cache") >= 3 and engine.out("images", "-q", "web") == image
+    other = build(engine, tmp_path, "-t", "web", "--build-arg", "who=me").stdout
+    assert "for me" in engine.out("run", "--rm", "web") and other.count("Using cache") < again.count("Using cache")
+
+
+def test_contents_count_and_not_times(engine: Engine, tmp_path: Path) -> None:
+    """BLD-07: a rewritten file with the same content is the same file."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f g /\nRUN true", "f": "same", "g": "old"})
+    build(engine, tmp_path)
+    write(tmp_path, {"f": "same"})
+    assert build(engine, tmp_path).stdout.count("Using cache") == 2
+    write(tmp_path, {"g": "new"})
+    assert "Using cache" not in build(engine, tmp_path).stdout
+    assert "Using cache" not in build(engine, tmp_path, "--no-cache").stdout
+
+
+def test_stages_copy_from_each_other(engine: Engine, tmp_path: Path) -> None:
+    """BLD-03: stages after the target are not built."""
+    dockerfile = """FROM busybox AS make
+RUN echo program > /out && chmod 700 /out
+FROM scratch AS last
+COPY --from=make /out /bin/program
+COPY --from=busybox /bin/busybox /bin/cat
+ENTRYPOINT ["/bin/cat", "/bin/program"]
+FROM busybox AS broken
+RUN false
+"""
+    write(tmp_path, {"Dockerfile": dockerfile})
+    assert "Step 6/6 : ENTRYPOINT" in build(engine, tmp_path, "-t", "small", "--target", "last").stdout
+    assert engine.out("run", "--rm", "small") == "program"
+    assert len(engine.json("/images/small/json")["RootFS"]["Layers"]) == 2
+
+
+def printed(engine: Engine, dockerfile: str, query: str = "") -> str:
+    status, said = post(engine, {"Dockerfile": dockerfile}, query)
+    assert status == 200, said
+    return "".join(line.get("stream") or line.get("error", "") for line in said)
+
+
+@pytest.mark.parametrize("query", ["", "q=1"])
+def test_a_stage_of_tests_guards_the_later_ones(engine: Engine, query: str) -> None:
+    """BLD-01: although nothing is copied from it. A quiet build shows its output if it fails."""
+    text = printed(engine, "FROM busybox\nRUN expr 100 + 1; exit 3\nFROM busybox\nRUN exit 4", query)
+    assert "\n101\n" in text and text.endswith("non-zero code: 3") and "Step 3/4" not in text
+
+
+def test_arguments_follow_the_classic_rules(engine: Engine) -> None:
+    """BLD-05: ENV wins, an ARG ends with its stage, its line in the history has the default, and typos are named."""
+    dockerfile = "FROM busybox AS a\nARG token=none\nFROM a\nENV v=env\nARG v\nRUN echo [$v$token]"
+    text = printed(engine, dockerfile, 't=args&buildargs={"v":"arg","token":"s3cret","tokn":"","NO_PROXY":"x"}')
+    assert "\n[env]\n" in text and "[Warning] One or more build-args [tokn] were not consumed" in text
+    history = engine.out("history", "--no-trunc", "args")
+    assert "ARG token=none" in history and "s3cret" not in history
+
+
+def test_a_step_finds_the_folders_of_volumes(engine: Engine) -> None:
+    assert "Successfully built" in printed(engine, "FROM busybox\nVOLUME /data /etc\nRUN chown 7 /data")
+
+
+def test_triggers_and_repeated_steps_are_told(engine: Engine) -> None:
+    text = printed(engine, "FROM busybox AS a\nONBUILD RUN expr 200 + 2\nFROM a\nFROM a")
+    assert text.count("FROM a\n# Executing 1 build trigger\n") == 2 and text.count("\n202\n") == 1
+    assert "trigger\n ---> Using cache" in text
+
+
+@pytest.mark.parametrize("dockerfile", [b"FROM 127.0.0.1:1/missing", b"FROM busybox\nEXPOSE x", b"FROM scratch"])
+def test_an_instruction_fails_inside_the_stream(client: docker.DockerClient, dockerfile: bytes) -> None:
+    """BLD-02: a status other than 200 would be an APIError."""
+    with pytest.raises(BuildError) as failed:
+        client.images.build(fileobj=io.BytesIO(dockerfile))
+    assert dockerfile.decode().splitlines()[-1] in next(iter(failed.value.build_log))["stream"]
+
+
+def test_an_image_from_elsewhere_is_a_cache(engine: Engine, tmp_path: Path) -> None:
+    """BLD-07: `docker pull app; docker build --cache-from app` in CI needs no option in the first build."""
+    dockerfile = "FROM busybox\nRUN echo made > /a\nFROM busybox\nCOPY --from=0 /a /\nRUN head -c 9 /dev/urandom > /b"
+    image = printed(engine, dockerfile, "t=moved&q=1")
+    engine.cli("save", "-o", str(tmp_path / "tar"), "moved")
+    engine.cli("rmi", "moved")
+    engine.post("/build/prune?all=1")
+    engine.cli("load", "-i", str(tmp_path / "tar"))
+    assert printed(engine, dockerfile, 'q=1&cachefrom=["moved"]') == image
+
+
+def test_a_step_has_the_cgroup_namespace_of_a_container(engine: Engine) -> None:
+    """BLD-20."""
+    link = "/proc/self/ns/cgroup"
+    step, container = (
+        printed(engine, f"FROM busybox\nRUN readlink {link}"),
+        engine.out("run", "--rm", "busybox", "readlink", link),
+    )
+    assert "cgroup:[" in step and (os.readlink(link) in step) == (os.readlink(link) == container)
+
+
+def test_a_command_that_fails_fails_the_build(engine: Engine, client: docker.DockerClient) -> None:
+    """BLD-02: the status 200 was already sent, so the exit code is in the stream. Nothing is left."""
+    before = engine.out("images", "-qa")
+    with pytest.raises(BuildError, match="returned a non-zero code: 3") as failed:
+        client.images.build(fileobj=io.BytesIO(b"FROM busybox\nRUN echo seen >&2; exit 3"))
+    log = list(failed.value.build_log)
+    assert any("seen" in line.get("stream", "") for line in log)
+    assert log[-1]["errorDetail"]["code"] == 3
+    assert engine.out("images", "-qa") == before
+    assert engine.json("/containers/json?all=1") == []
+
+
+def test_what_is_no_dockerfile_is_refused_before_anything_is_built(engine: Engine) -> None:
+    """BLD-02."""
+    assert post(engine, {"Dockerfile": "FROM busybox\nRUNE true"})[0] == 400
+    assert post(engine, {"Dockerfile": ""})[0] == 400
+    assert post(engine, {"Dockerfile": "FROM busybox"}, "buildargs=nonsense")[0] == 400
+    assert post(engine, {"Dockerfile": "FROM busybox"}, "t=UPPER")[0] == 400
+    status, said = post(engine, {"Dockerfile": "FROM busybox"}, "remote=x")
+    assert (status, said[0]["message"]) == (400, "remoteURL (x) could not be recognized as URL")
+    status, said = post(engine, {"other": "FROM busybox"})
+    assert status == 500 and said[0]["message"] == "Cannot locate specified Dockerfile: Dockerfile"
+
+
+def test_a_file_that_is_not_there_is_named(engine: Engine) -> None:
+    status, said = post(engine, {"Dockerfile": "FROM busybox\nCOPY nothing /"})
+    assert status == 200 and "nothing" in said[-1]["error"] and "not found" in said[-1]["error"]
+
+
+def test_no_link_of_a_context_leads_to_the_host(engine: Engine, tmp_path: Path) -> None:
+    """This also applies to copies through links of the image."""
+    (tmp_path / "secret").write_text("of the host")
+    write(tmp_path / "context", {"Dockerfile": f"""FROM busybox
+RUN ln -s {tmp_path} /out && ln -s ../../../../.. /up
+COPY f /out/planted
+COPY f /up/planted
+"""})  # fmt: skip
+    write(tmp_path / "context", {"f": "f"})
+    (tmp_path / "context/link").symlink_to(tmp_path / "secret")
+    build(engine, tmp_path / "context", "-t", "links")
+    assert not (tmp_path / "planted").exists()
+    assert engine.out("run", "--rm", "links", "cat", f"{tmp_path}/planted", "/planted") == "ff"
+    write(tmp_path / "context", {"Dockerfile": "FROM busybox\nCOPY link /"})
+    assert '"/link": not found' in build(engine, tmp_path / "context", check=False).stderr
+
+
+def test_a_client_that_leaves_ends_its_build(engine: Engine) -> None:
+    """BLD-15: and the process of its step."""
+    body = context({"Dockerfile": "FROM busybox\nRUN sleep 987"})
+    left = threading.Thread(target=lambda: engine.request("POST", "/build?buildid=one", body), daemon=True)
+    left.start()
+    engine.wait_for(lambda: "sleep 987" in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout)
+    assert engine.request("POST", "/build/cancel?id=one")[0] == 200
+    left.join(20)
+    assert not left.is_alive()
+    engine.wait_for(lambda: "sleep 987" not in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout)
+    engine.wait_for(lambda: engine.json("/networks/bridge")["Containers"] == {})
+
+
+def test_two_builds_share_a_step(engine: Engine) -> None:
+    """Equal steps at the same time run once."""
+    files = {"Dockerfile": 'FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id; sleep 1\nCMD ["cat", "/id"]'}
+    threads = [threading.Thread(target=post, args=(engine, files, f"t=twin{number}")) for number in range(3)]
+    began = time.monotonic()
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+    assert len({engine.out("run", "--rm", f"twin{number}") for number in range(3)}) == 1
+    assert time.monotonic() - began < 20
+
+
+def test_a_build_survives_the_death_of_the_engine(engine: Engine) -> None:
+    """The next build uses the completed steps, and nothing else is left."""
+    files = {"Dockerfile": "FROM busybox\nRUN echo first > /a\nRUN sleep 876"}
+    thread = threading.Thread(target=lambda: _quietly(engine, files), daemon=True)
+    thread.start()
+    engine.wait_for(lambda: "sleep 876" in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout)
+    engine.kill()
+    thread.join(20)
+    engine.start()
+    assert "sleep 876" not in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout
+    assert engine.json("/networks/bridge")["Containers"] == {}
+    assert len(list((engine.data_root / "builds").glob("?" * 64))) >= 1
+    said = post(engine, {"Dockerfile": "FROM busybox\nRUN echo first > /a\nRUN echo second"})[1]
+    assert [line for line in said if "Using cache" in line.get("stream", "")]
+
+
+def _quietly(engine: Engine, files: Mapping[str, str]) -> None:
+    try:
+        post(engine, files)
+    except Exception:
+        return
+
+
+def test_a_step_whose_program_is_missing_fails_at_once(engine: Engine, tmp_path: Path) -> None:
+    """BLD-02: nothing is waited for that never ran."""
+    write(tmp_path, {"Dockerfile": 'FROM busybox\nRUN ["/nope"]\n'})
+    begun = time.monotonic()
+    failed = build(engine, tmp_path, check=False)
+    assert "no such file or directory" in failed.stderr and failed.returncode == 1
+    assert time.monotonic() - begun < 8
+
+
+def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
+    """BLD-13, SYS-17: results used by images are kept unless `--all` is given; images are not affected."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nRUN head -c 100000 /dev/zero > /kept", "f": ""})
+    build(engine, tmp_path, "-t", "kept")
+    write(tmp_path, {"Dockerfile": "FROM busybox\nRUN head -c 50000 /dev/zero > /loose"})
+    build(engine, tmp_path, "-t", "loose")
+    engine.cli("rmi", "loose")
+    rows = {row["Description"]: row for row in engine.json("/v1.47/system/df")["BuildCache"]}
+    kept, loose = (next(row for name, row in rows.items() if word in name) for word in ("/kept", "/loose"))
+    assert (kept["Size"], kept["Shared"], loose["Size"], loose["Shared"]) == (100_000, True, 50_000, False)
+    gone = engine.post("/build/prune")
+    assert loose["ID"] in gone["CachesDeleted"] and kept["ID"] not in gone["CachesDeleted"]
+    assert gone["SpaceReclaimed"] >= 50_000
+    assert "Using cache" not in build(engine, tmp_path).stdout
+    engine.post("/build/prune?all=1")
+    assert engine.json("/v1.47/system/df")["BuildCache"] == []
+    assert [path.name for path in (engine.data_root / "builds").glob("?" * 64)] == []
+    assert engine.out("run", "--rm", "kept", "wc", "-c", "/kept") == "100000 /kept"
+
+
+def test_a_result_that_was_made_anew_takes_the_old_ones_place(engine: Engine, tmp_path: Path) -> None:
+    """BLD-07: repeated builds with `--no-cache` do not fill the disk."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id\nRUN cat /id > /copy"})
+    build(engine, tmp_path, "-t", "anew")
+    before = len(list((engine.data_root / "builds").glob("?" * 64)))
+    for _ in range(3):
+        build(engine, tmp_path, "--no-cache", "-t", "anew")
+    first, second = engine.out("run", "--rm", "anew", "cat", "/id", "/copy").split()
+    assert first == second
+    engine.wait_for(lambda: len(list((engine.data_root / "builds").glob("?" * 64))) <= before)
+
+
+def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> None:
+    """BLD-08: Debian 12's, which has BuildKit's client inside and sends `version=2`."""
+    write(
+        tmp_path,
+        {"Dockerfile": "FROM busybox\nCOPY f /f\nRUN --mount=type=secret,id=s cat /run/secrets/s > /g\n", "f": "text"},
+    )
+    (tmp_path / "s").write_text("12345")
+
+    def build_by(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [old_cli(), "build", "--progress=plain", *arguments, str(tmp_path)], capture_output=True,
+            text=True, env={**engine.environment, "DOCKER_BUILDKIT": "1"}, timeout=60, check=False,
+        )  # fmt: skip
+
+    done = build_by("-t", "older", "--secret", f"id=s,src={tmp_path / 's'}")
+    assert done.returncode == 0, done.stderr
+    assert "COPY f /f" in done.stderr and "exporting to image" in done.stderr
+    assert engine.out("run", "--rm", "older", "cat", "/f", "/g") == "text12345"
+    quiet = build_by("-q", "--iidfile", str(tmp_path / "id"), "--secret", f"id=s,src={tmp_path / 's'}")
+    assert quiet.stdout.split() == (tmp_path / "id").read_text().split() != [], quiet.stderr
+    assert engine.out("run", "--rm", quiet.stdout.strip(), "cat", "/f") == "text"
+    write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
+    failed = build_by()
+    assert failed.returncode and "exit code: 3" in failed.stderr and "seen" in failed.stderr
+
+
+def test_squash_is_refused(engine: Engine) -> None:
+    """BLD-22."""
+    assert post(engine, {"Dockerfile": "FROM busybox"}, "squash=1")[0] == 400
+
+
+def test_isolation_of_windows_is_refused(engine: Engine) -> None:
+    status, answer = engine.request("POST", "/build?isolation=hyperv", b"")
+    assert status == 400 and b"unsupported isolation" in answer

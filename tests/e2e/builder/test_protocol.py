@@ -1,0 +1,227 @@
+"""BuildKit's protocol without buildx: gRPC on the socket itself, graphs of clients, frontends in images, old CLIs."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from engine.builder.cache.stores import CONTENT
+from engine.builder.server.bridge import SERVICE
+from engine.builder.solver.solver import DEFINITION
+from engine.dockerfile.steps import Output, Step, assemble
+from engine.llb import operations as op
+from engine.llb.graph import to_definition
+from engine.rpc.grpc import Caller, Status
+from engine.rpc.http2 import Connection
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
+from tests.e2e.builder.test_buildx import build
+from tests.e2e.builder.test_classic import write
+from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.clients.buildx import bake, install_buildx
+from tests.support.engine import Engine
+from tests.support.images import layer_of
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import old_cli
+
+pytestmark = pytest.mark.root
+
+CONTROL = "/moby.buildkit.v1.Control"
+BUSYBOX = Output(Step(operation=op.Source(identifier="docker-image://docker.io/library/busybox:latest")))
+BOTH = (op.Reference(input=0), op.Reference(input=1))
+
+
+@pytest.fixture(autouse=True)
+def buildx(engine: Engine) -> None:
+    install_buildx(engine)
+
+
+def step(operation: op.Operation, *sources: Output) -> Output:
+    return Output(Step(operation=operation, sources=sources))
+
+
+def run(script: str, **more: Any) -> Output:
+    process = op.Process(args=("/bin/sh", "-c", script), cwd="/")
+    return step(op.Exec(process=process, mounts=(op.Mount(dest="/"),), **more), BUSYBOX)
+
+
+def file(below: Output, path: str, data: bytes) -> Output:
+    action = op.FileAction(secondary_input=op.NONE, mkfile=op.MakeFile(path=path, mode=0o644, data=data))
+    return step(op.File(actions=(action,)), below)
+
+
+@asynccontextmanager
+async def calling(stream: Any) -> AsyncIterator[Caller]:
+    async with stream, trio.open_nursery() as nursery:
+        connection = Connection(stream)
+        await nursery.start(connection.run)
+        yield Caller(connection)
+        nursery.cancel_scope.cancel()
+
+
+def solving(name: str, result: Output | None, **fields: Any) -> pb.SolveRequest:
+    exporter = pb.Exporter(type="moby", attributes={"name": name})
+    return pb.SolveRequest(ref=name, definition=to_definition(assemble(result)), exporters=(exporter,), **fields)
+
+
+async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: Engine) -> None:
+    """API-11: a merge of trees with one base, a difference of unrelated trees, and a graph in a file."""
+    changes = step(op.Diff(*BOTH), run("echo 0 > /gone"), run("echo 1 > /added"))
+    merged = step(op.Merge(inputs=BOTH), run("echo 2 > /gone"), run("echo 3 > /kept"))
+    inner = to_definition(assemble(step(op.Merge(inputs=BOTH), merged, changes)))
+    nested = step(op.Build(builder=op.NONE, inputs={DEFINITION: BOTH[0]}), file(BUSYBOX, DEFINITION, inner))
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("graph", nested)))
+        stream = caller.connection.open(((":method", "GET"), (":scheme", "http"), (":path", "/_ping")))
+        await stream.send(b"", end=True)
+        assert await stream.receive() == b"OK"
+    assert engine.out("run", "--rm", "graph", "sh", "-c", "test ! -e /gone && cat /added /kept") == "1\n3"
+
+
+async def test_a_merge_deletes_only_what_its_input_had(engine: Engine) -> None:
+    """`rm -r d; mkdir d` makes an opaque directory, which would also hide the files of the other inputs."""
+
+    def after(below: Output, script: str) -> Output:
+        return step(
+            op.Exec(process=op.Process(args=("sh", "-c", script), cwd="/"), mounts=(op.Mount(dest="/"),)), below
+        )
+
+    other, first = run("mkdir /d; touch /d/other /d/old"), run("mkdir /d; touch /d/old")
+    replace = "rm -r /d; mkdir /d; touch /d/new"
+    nested = after(step(op.Merge(inputs=BOTH), BUSYBOX, first), replace)
+    for name, upper in (("nested", nested), ("changes", step(op.Diff(*BOTH), first, after(first, replace)))):
+        async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+            await caller.call(f"{CONTROL}/Solve", encode(solving(name, step(op.Merge(inputs=BOTH), other, upper))))
+        assert engine.out("run", "--rm", name, "ls", "/d").split() == ["new", "other"]
+
+
+async def test_an_empty_graph_is_solved(engine: Engine) -> None:
+    """`llb.Scratch()` has no bytes. Without a graph, the engine would wait for the client's frontend."""
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("empty", None)))
+    assert not engine.json("/images/empty/json")["RootFS"].get("Layers")
+
+
+async def test_the_content_of_the_history_is_listed(engine: Engine) -> None:
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("listed", BUSYBOX)))
+        newest = decode(await caller.call(f"{CONTENT}/List", b""), pb.ContentList).info[0]
+        answer = await caller.call(f"{CONTENT}/Read", encode(pb.ContentRequest(digest=newest.digest)))
+    assert len(decode(answer, pb.ContentChunk).data) == newest.size
+
+
+async def test_a_policy_denies_and_replaces_sources(engine: Engine) -> None:
+    deny = pb.PolicyRule(action=1, selector=pb.Selector(identifier="docker-image://*/busybox:*"))
+    selector = pb.Selector(identifier="docker-image://*/other:*")
+    convert = pb.PolicyRule(
+        action=2, selector=selector, update=llb_pb2.Source(identifier="docker-image://${1}/busybox:$2")
+    )
+    other = step(op.Source(identifier="docker-image://docker.io/library/other:latest"))
+    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
+        await caller.call(f"{CONTROL}/Solve", encode(solving("ruled", other, policy=pb.Policy(rules=(convert,)))))
+        with pytest.raises(Status, match="denied by policy"):
+            await caller.call(
+                f"{CONTROL}/Solve", encode(solving("ruled", other, policy=pb.Policy(rules=(convert, deny))))
+            )
+
+
+async def be_the_frontend(connection: socket.socket) -> None:
+    async def solve(result: Output) -> pb.Result:
+        request = pb.BridgeSolveRequest(definition=to_definition(assemble(result)), evaluate=True)
+        return decode(await caller.call(f"{SERVICE}/Solve", encode(request)), pb.BridgeSolveResponse).result
+
+    stolen = step(op.Source(identifier="local://context", attributes={"local.session": "other"}))
+    layout = f"oci-layout://docker.io/library/a@sha256:{'0' * 64}"
+    async with calling(trio.SocketStream(trio.socket.from_stdlib_socket(connection))) as caller:
+        for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune", f"{SERVICE}/NewContainer"):
+            with pytest.raises(Status, match="unknown method"):
+                await caller.call(method, b"")
+        for hostile, words in (
+            (run("true", security=op.Security.INSECURE), "security.insecure is not allowed"),
+            (run("true", network=op.Network.HOST), "network.host is not allowed"),
+            (file(run("mknod /device c 1 3"), "/device", b"to the host"), "not a regular file"),
+            (step(op.Source(identifier="git://a/b", attributes={"git.fullurl": "/"})), "transport 'file' not allowed"),
+            (Output(BUSYBOX.step, 7), "invalid output index 7"),
+            (stolen, "another session"),
+            (step(op.Source(identifier=layout, attributes={"oci.session": "other"})), "another session"),
+        ):
+            with pytest.raises(Status, match=words):
+                await solve(hostile)
+        detour = pb.BridgeSolveRequest(frontend="dockerfile.v0", options={"local-sessionid:dockerfile": "other"})
+        unevaluated = pb.BridgeSolveRequest(definition=to_definition(assemble(stolen)))
+        for request in (detour, unevaluated):
+            with pytest.raises(Status, match="another session"):
+                await caller.call(f"{SERVICE}/Solve", encode(request))
+        ref = (await solve(step(op.Source(identifier="local://context")))).ref.id
+        listed = await caller.call(f"{SERVICE}/ReadDir", encode(pb.ReadDirectoryRequest(ref=ref, path="../..")))
+        assert [entry.path for entry in decode(listed, pb.ReadDirectoryResponse).entries] == ["Dockerfile"]
+        text = await caller.call(f"{SERVICE}/ReadFile", encode(pb.ReadFileRequest(ref=ref, path="Dockerfile")))
+        result = await solve(run(decode(text, pb.Data).data.decode()))
+        await caller.call(f"{SERVICE}/Return", encode(pb.ReturnRequest(result=result)))
+
+
+def frontend(engine: Engine, folder: Path, script: str) -> Path:
+    """Build the image `frontend`, and return a context that needs it."""
+    build(engine, write(folder, {"Dockerfile": f"FROM busybox\nENTRYPOINT {script}\n"}), "-t", "frontend")
+    return write(folder, {"Dockerfile": "# syntax=frontend\necho from a script > /f\n"})
+
+
+def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path: Path) -> None:
+    """BLD-18: its process passes its pipes on to the test. CVE-2024-23653."""
+    gateway = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"]
+    with standing_in(engine.name):
+        listener = socket.create_server((gateway, 0))
+    with listener, ThreadPoolExecutor() as threads:
+        listener.settimeout(60)
+        folder = frontend(engine, tmp_path, f"env >&2; nc {gateway} {listener.getsockname()[1]}")
+        said = threads.submit(build, engine, folder, "-t", "scripted", "--build-arg", "who=you")
+        trio.run(be_the_frontend, listener.accept()[0])
+    assert "=build-arg:who=you" in said.result()
+    assert engine.out("run", "--rm", "scripted", "cat", "/f") == "from a script"
+
+
+@pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("yes nonsense", 137)])
+def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, script: str, code: int) -> None:
+    """BLD-18."""
+    said = build(engine, frontend(engine, tmp_path, script), check=False)
+    assert f"ended without a result: exit code: {code}" in said
+    settled_without_leaks(engine, besides=TRASH)
+
+
+def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Path) -> None:
+    """BLD-01: `version=2`, with the CLI of Debian 12."""
+    cli = old_cli()
+    context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /g\n", "f": b"text"})
+    environment = engine.environment | {"DOCKER_BUILDKIT": "1"}
+    subprocess.run((cli, "build", "-o", tmp_path, "-"), input=context, env=environment, check=True, timeout=60)
+    assert (tmp_path / "g").read_text() == "text"
+
+
+def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_path: Path) -> None:
+    """BLD-20: the name of a step shows the values of arguments only to the client."""
+    write(tmp_path, {"Dockerfile": "FROM busybox\nARG TOKEN\nRUN grep outside /etc/hosts && test $TOKEN\n"})
+    said = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
+    assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in said and "test swordfish" in said
+    assert json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"][0]["step"].endswith("test $TOKEN")
+
+
+def test_baked_targets_share_a_context_and_build_on_each_other(engine: Engine, tmp_path: Path) -> None:
+    """The second build reads from the session of the first, which may end sooner."""
+    targets = {
+        "first": {"context": str(tmp_path), "target": "first", "tags": ["first"]},
+        "second": {"context": str(tmp_path), "contexts": {"base": "target:first"}, "tags": ["second"]},
+    }
+    dockerfile = "FROM busybox AS first\nCOPY f /one\nFROM base\nCOPY f /two\n"
+    write(tmp_path, {"Dockerfile": dockerfile, "f": "x", "bake.json": json.dumps({"target": targets})})
+    bake(engine, tmp_path, *targets)
+    assert engine.out("run", "--rm", "second", "cat", "/one", "/two") == "xx"

@@ -1,0 +1,199 @@
+"""The engine as a service manager runs it, from its files to its removal. `make guest-package` uses a real systemd."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from engine.bootstrap import GRACE_S
+from scripts import package
+from tests.support.engine import COMMAND_S, ROOT, Engine
+from tests.support.models.counter import CAUSE, Add, counters
+from tests.support.plugins.servers import exchange
+
+pytestmark = pytest.mark.root
+
+
+class Activated(Engine):
+    """Gets its socket, its watchdog and its OOM score as from deploy/ishmael.service."""
+
+    def start(self) -> None:
+        if not self.socket.exists():
+            self.listener = socket.create_server(str(self.socket), family=socket.AF_UNIX)
+            self.manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            self.manager.bind(str(self.root / "notify"))
+            self.manager.settimeout(COMMAND_S)
+        variables = f"LISTEN_PID=$$ LISTEN_FDS=1 NOTIFY_SOCKET={self.root}/notify WATCHDOG_USEC=600000000"
+        script = f'echo -500 >/proc/self/oom_score_adj; exec env {variables} "$@" 3<&0 </dev/null'
+        with self.log.open("ab") as log:
+            command = ["sh", "-c", script, "sh", *self.command("-H", "fd://")]
+            self.process = subprocess.Popen(command, stdin=self.listener, stderr=log, cwd=ROOT)
+        while not (select.select([self.manager], [], [], 0.1)[0] and self.manager.recv(100) == b"READY=1"):
+            assert self.process.poll() is None, self.last_words()
+        assert self.manager.recv(100) == b"WATCHDOG=1"
+
+    def command(self, *words: str) -> list[str]:
+        return ["nsenter", f"--net=/run/netns/{self.name}", sys.executable, "-m", "engine", *words, *self.arguments[2:]]
+
+
+@pytest.fixture(scope="module")
+def module_engine() -> Iterator[Activated]:
+    with contextlib.closing(Activated("--default-bridge-name=ish0")) as engine:
+        engine.links = len(engine.in_namespace("ip", "-o", "link").stdout.splitlines())
+        engine.start()
+        engine.load_busybox()
+        yield engine
+
+
+def run(command: list[str]) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=COMMAND_S)
+
+
+def test_an_upgrade_keeps_containers_and_waiting_clients(engine: Activated) -> None:
+    """WIN-21, SYS-24."""
+    engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
+    assert "-500" not in engine.out("exec", "web", "cat", "/proc/1/oom_score_adj", "/proc/self/oom_score_adj")
+    assert engine.request("GET", "/debug/vars")[0] == 404
+    assert "It would take over: web" in run(engine.command("dry-run")).stdout
+    engine.stop()
+    waiting = socket.socket(socket.AF_UNIX)
+    waiting.connect(str(engine.socket))
+    waiting.sendall(b"GET /containers/json HTTP/1.0\r\n\r\n")
+    engine.start()
+    assert b'"/web"' in exchange(waiting, b"")
+
+
+def test_a_slow_request_is_answered_before_the_engine_ends(engine: Activated) -> None:
+    name = engine.out(
+        "run", "-d", "busybox", "sh", "-c", "trap 'echo asked' TERM; echo up; while :; do sleep 0.1; done"
+    )
+    engine.wait_for(lambda: engine.out("logs", name))
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(engine.socket))
+        client.sendall(f"POST /containers/{name}/stop?t=-1 HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        engine.wait_for(lambda: "asked" in engine.out("logs", name))
+        pid, process = engine.json(f"/containers/{name}/json")["State"]["Pid"], engine.process
+        assert process is not None
+        process.terminate()
+        assert engine.manager.recv(100) == b"STOPPING=1"
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(GRACE_S + 0.5)
+        os.kill(pid, signal.SIGKILL)
+        answer = client.recv(4096).lower()
+    process.wait(COMMAND_S)
+    engine.start()
+    engine.cli("rm", name)
+    assert answer.startswith(b"http/1.1 204")
+    assert b"connection: close" in answer
+
+
+def test_a_dry_run_names_the_event_of_a_newer_version(tmp_path: Path) -> None:
+    """WIN-21."""
+
+    async def write() -> None:
+        async with counters(tmp_path).running() as log:
+            await log.execute(Add(name="a", amount=1), cause=CAUSE)
+
+    trio.run(write)
+    done = run([sys.executable, "-m", "engine", "dry-run", f"--data-root={tmp_path}"])
+    assert done.returncode == 1 and "a newer version has written" in done.stderr and "counter." in done.stderr
+
+
+def test_a_teardown_leaves_only_data(engine: Activated) -> None:
+    engine.cli("run", "-d", "--init", "--name", "web", "--restart=always", "-p", "80:80", "busybox", "sleep", "1000")
+    assert "ish0" in engine.in_namespace("ip", "link").stdout
+    engine.stop()
+    done = run(engine.command("teardown"))
+    assert (done.returncode, done.stderr) == (0, "")
+    engine.wait_for(lambda: not engine.supervisors())
+    engine.wait_for(lambda: len(engine.in_namespace("ip", "-o", "link").stdout.splitlines()) == engine.links)
+    engine.start()
+    engine.wait_for(lambda: engine.out("ps", "--format", "{{.Names}}") == "web")
+
+
+def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Path) -> None:
+    sources = [path for home in ("engine", "replay") for path in (ROOT / home).rglob("*.*") if path.suffix != ".pyc"]
+    with zipfile.ZipFile(package.build_wheel(tmp_path)) as wheel:
+        wanted = {str(path.relative_to(ROOT)) for path in sources if path.suffix in (".py", ".json", ".js", ".bin")}
+        assert wanted <= set(wheel.namelist())
+    assert "\ntrio==" in package.runtime_lock() and "\npytest==" not in package.runtime_lock()
+    package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON, "1")
+    assert "ExecStart=/opt/bin/ishmaeld" in (tmp_path / "opt/lib/systemd/system/ishmael.service").read_text()
+    package.uninstall("/opt", str(tmp_path))
+    assert all(path.is_dir() for path in (tmp_path / "opt").rglob("*"))
+
+
+STAND_IN = """
+import sys
+
+def main():
+    if sys.argv[1:] == ["dry-run"]:
+        return %d
+    print("started", flush=True)
+    sys.stdin.read()
+    from engine.late import BUILD
+    print(BUILD)
+"""
+
+
+def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
+    """The engine imports the swarm and the builder late, and starts processes from its files all the time."""
+    home = tmp_path / package.HOME
+
+    def install(build: str, dry_run_status: int = 0) -> int:
+        for replaced in (tmp_path / package.UNPACKED, tmp_path / "bin"):
+            shutil.rmtree(replaced, ignore_errors=True)
+        engine = package.lay_out_files(tmp_path, str(tmp_path), package.OWN_PYTHON, build) / "engine"
+        engine.mkdir(parents=True)
+        (engine / "__main__.py").write_text(STAND_IN % dry_run_status)
+        (engine / "late.py").write_text(f"BUILD = {build!r}")
+        return subprocess.call([home / "lifecycle", "activate"])
+
+    def start() -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            [tmp_path / "bin/ishmaeld"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+        assert process.stdout.readline() == "started\n"
+        return process
+
+    if not Path(f"/usr/bin/python{package.OWN_PYTHON}").exists():
+        pytest.skip("an installation uses the system's Python")
+    assert install("first") == 0
+    running = start()
+    assert (install("second"), install("third"), install("refused", 1)) == (0, 0, 1)
+    assert running.communicate()[0] == "first\n"
+    assert start().communicate()[0] == "third\n"
+    assert install("fourth") == 0
+    assert sorted(os.listdir(home / "versions")) == ["fourth", "third"]
+
+
+def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_path: Path) -> None:
+    engine.cli("run", "--name", "early", "-e", "KEY=1", "busybox", "env")
+    blob = engine.data_root / "content" / engine.out("commit", "early", "gone").replace(":", "/")
+    assert engine.replay("backup", str(tmp_path)).returncode == 0
+    engine.cli("rmi", "gone")
+    engine.wait_for(lambda: not blob.exists())
+    engine.cli("run", "--name", "late", "busybox", "touch", "/precious")
+    engine.stop()
+    refused, done = (run(engine.command("restore", str(tmp_path), *more)) for more in ((), ("--force",)))
+    engine.start()
+    assert (refused.returncode, done.returncode) == (1, 0), done.stderr
+    assert "does not know the containers" in refused.stderr
+    assert done.stdout.endswith("build them again: docker.io/library/gone:latest\n")
+    engine.cli("rmi", "gone")
+    assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
+    assert "KEY=1" in engine.out("start", "-a", "early")
+    assert list(engine.data_root.glob("before-restore-*/rootfs/*/upper/precious"))
+    assert "crashed" not in engine.replay("why").stdout

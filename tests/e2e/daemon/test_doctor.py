@@ -1,0 +1,255 @@
+"""`ishmaeld doctor` finds and repairs damage, with a running and with a stopped engine (WIN-05). A running engine
+repairs its network by itself."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from tests.support.audit import events_of
+from tests.support.engine import Engine, running_engine
+from tests.support.network.neighbour_host import fetch_locally
+
+pytestmark = pytest.mark.root
+STRAY_BRIDGE = "br-0123456789ab"
+PAGE = "page of web\n"
+SERVE = f"mkdir /www; echo {PAGE.strip()} > /www/index.html; httpd -f -h /www"
+
+
+def doctor(engine: Engine, *options: str) -> tuple[int, list[dict[str, Any]]]:
+    """Return exit status and outcomes."""
+    command = [
+        "nsenter", f"--net=/run/netns/{engine.name}", sys.executable, "-m", "engine", "doctor", "--json", *options,
+        "-H", engine.host, "--data-root", str(engine.root / "data"), "--exec-root", str(engine.root / "exec"),
+    ]  # fmt: skip
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode in (0, 1), done.stderr
+    return done.returncode, json.loads(done.stdout)
+
+
+def found(engine: Engine) -> set[tuple[str, str]]:
+    """Return (kind, deviation) of the current differences."""
+    status, outcomes = doctor(engine)
+    assert status == (1 if outcomes else 0)
+    return {(each["difference"]["kind"], each["difference"]["deviation"]) for each in outcomes}
+
+
+def mend(engine: Engine) -> None:
+    """Repair, and check that each repair is an event and nothing is left."""
+    before = len(mended(engine))
+    status, outcomes = doctor(engine, "--repair")
+    assert (status, {each["error"] for each in outcomes}) == (0, {""}), outcomes
+    assert len(mended(engine)) == before + len(outcomes)
+    assert found(engine) == set()
+
+
+def mended(engine: Engine) -> list[str]:
+    return [each.event.difference.key for each in events_of(engine) if each.event.NAME == "drift.mended"]
+
+
+@contextmanager
+def repaired_unasked(engine: Engine, *expected: tuple[str, str]) -> Iterator[None]:
+    """Expect the engine to notice the damage of the block, repair it, and record exactly these (kind, deviation)."""
+
+    def repairs() -> list[tuple[str, str]]:
+        differences = [item.event.difference for item in events_of(engine) if item.event.NAME == "drift.mended"]
+        return [(difference.kind, difference.deviation.value) for difference in differences]
+
+    assert engine.process is not None
+    earlier = len(repairs())
+    engine.process.send_signal(signal.SIGSTOP)  # It must see all of the damage at once.
+    try:
+        yield
+    finally:
+        engine.process.send_signal(signal.SIGCONT)
+    engine.wait_for(lambda: set(repairs()[earlier:]) >= set(expected))
+    assert found(engine) == set()
+    assert set(repairs()[earlier:]) == set(expected)
+
+
+def serve(engine: Engine) -> None:
+    engine.cli("run", "-d", "--name", "web", "-p", "8080:80", "busybox", "sh", "-c", SERVE)
+    engine.wait_for(lambda: fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE)
+
+
+def veth(engine: Engine) -> str:
+    endpoint = engine.json("/containers/web/json")["NetworkSettings"]["Networks"]["bridge"]["EndpointID"]
+    return f"veth{endpoint[:7]}"
+
+
+def nft(engine: Engine, command: str) -> None:
+    engine.in_namespace("nft", command)
+
+
+def test_nothing_differs_while_containers_run(engine: Engine) -> None:
+    """WIN-05."""
+    serve(engine)
+    engine.cli("network", "create", "--internal", "yard")
+    engine.cli("volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "scratch")
+    engine.cli("run", "-d", "--network", "yard", "-v", "scratch:/s", "busybox", "sleep", "1000")
+    assert found(engine) == set()
+
+
+def test_a_removed_veth_is_made_again(engine: Engine) -> None:
+    """WIN-05: the container can be reached again, without a restart."""
+    serve(engine)
+    pid = engine.json("/containers/web/json")["State"]["Pid"]
+    name = veth(engine)
+    with repaired_unasked(engine, ("veth", "missing")):
+        engine.in_namespace("ip", "link", "delete", name)
+        assert fetch_locally(engine, "http://127.0.0.1:8080/") == ""
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+    assert engine.json("/containers/web/json")["State"]["Pid"] == pid
+
+
+def test_a_veth_that_left_its_bridge_is_brought_back(engine: Engine) -> None:
+    """WIN-05."""
+    serve(engine)
+    name = veth(engine)
+    with repaired_unasked(engine, ("veth", "wrong")):
+        engine.in_namespace("ip", "link", "set", name, "nomaster")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def test_a_removed_bridge_is_made_again_with_its_containers(engine: Engine) -> None:
+    """WIN-05."""
+    serve(engine)
+    with repaired_unasked(engine, ("bridge", "missing"), ("veth", "wrong")):
+        engine.in_namespace("ip", "link", "delete", "docker0")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def test_a_bridge_without_its_address_gets_it_again(engine: Engine) -> None:
+    """WIN-05."""
+    with repaired_unasked(engine, ("bridge address", "missing")):
+        engine.in_namespace("ip", "addr", "flush", "dev", "docker0")
+
+
+def test_a_bridge_without_its_route_gets_it_again(engine: Engine) -> None:
+    serve(engine)
+    with repaired_unasked(engine, ("bridge route", "missing")):
+        engine.in_namespace("ip", "route", "flush", "dev", "docker0")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> None:
+    """WIN-05: a deleted element, a deleted rule, an additional rule, and a whole table."""
+    serve(engine)
+    element, rule = "firewall element", "firewall rule"
+    with repaired_unasked(engine, (element, "missing"), (element, "stray"), (rule, "stray")):
+        nft(engine, 'delete element ip ishmael bridges { "docker0" }')
+        nft(engine, 'add element ip ishmael internal { "docker0" }')
+        nft(engine, "insert rule ip ishmael forward drop")
+    with repaired_unasked(engine, (rule, "missing"), ("firewall part", "stray")):
+        nft(engine, "flush chain ip ishmael publish")
+        nft(engine, "add chain ip ishmael mine")
+    with repaired_unasked(engine, ("firewall table", "missing"), ("published port", "missing")):
+        nft(engine, "delete table ip ishmael")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def test_published_ports_lead_where_the_log_says(engine: Engine) -> None:
+    """WIN-05: a missing port, one without a target, and one with a wrong target (moby#32048)."""
+    serve(engine)
+    with repaired_unasked(engine, ("published port", "missing"), ("published port", "stray")):
+        nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
+        nft(engine, "add element ip ishmael published_any { tcp . 8099 : 172.17.0.99 . 80 }")
+    with repaired_unasked(engine, ("published port", "wrong")):
+        nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
+        nft(engine, "add element ip ishmael published_any { tcp . 8080 : 172.17.0.99 . 80 }")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def test_the_tables_of_a_swarm_and_of_links_are_restored() -> None:
+    with running_engine("--icc=false") as engine:
+        serve(engine)
+        engine.cli("run", "-d", "--link", "web", "busybox", "sleep", "1000")
+        with repaired_unasked(engine, ("link opening", "missing")):
+            nft(engine, "delete table bridge ishmael")
+        engine.add_uplink()
+        engine.cli("swarm", "init", "--advertise-addr", "192.0.2.2")
+        options = ("--no-resolve-image", "--stop-signal", "KILL", "-p", "8090:80")
+        engine.cli("service", "create", "-d", *options, "busybox", "sh", "-c", SERVE)
+        engine.wait_for(lambda: fetch_locally(engine, "http://192.0.2.2:8090/") == PAGE)
+        with repaired_unasked(engine, ("swarm firewall table", "wrong")):
+            nft(engine, "flush table ip ishmael_mesh")
+        assert fetch_locally(engine, "http://192.0.2.2:8090/") == PAGE
+
+
+def test_stray_links_go_and_what_may_be_somebody_elses_stays(engine: Engine) -> None:
+    """WIN-05: only bridges with the engine's mark are deleted, because dockerd uses the same names."""
+    add_stray_bridge(engine)
+    engine.in_namespace("ip", "link", "add", "veth0123456", "type", "veth", "peer", "name", "peer0")
+    engine.in_namespace("ip", "link", "set", "veth0123456", "master", "docker0")
+    assert found(engine) == {("bridge", "stray"), ("veth", "stray")}
+    mend(engine)
+    engine.in_namespace("ip", "link", "add", STRAY_BRIDGE, "type", "bridge")
+    assert doctor(engine, "--repair") == (0, [])
+    for mark in (f"ishmael:{'a' * 64}", f"ishmael:{'a' * 64}:00000000-0000-0000-0000-000000000000"):
+        engine.in_namespace("ip", "link", "set", STRAY_BRIDGE, "alias", mark)
+        assert doctor(engine, "--repair") == (0, [])
+    engine.in_namespace("ip", "link", "delete", STRAY_BRIDGE)
+
+
+def add_stray_bridge(engine: Engine) -> None:
+    engine.in_namespace("ip", "link", "add", STRAY_BRIDGE, "type", "bridge")
+    engine_id = (engine.data_root / "engine-id").read_text()
+    engine.in_namespace("ip", "link", "set", STRAY_BRIDGE, "alias", f"ishmael:{'0123456789ab' * 5}0123:{engine_id}")
+
+
+def test_stray_mounts_and_directories(engine: Engine) -> None:
+    """WIN-05: a mount inside a volume is unmounted; a directory that may contain a user's data is reported and kept."""
+    engine.cli("volume", "create", "data")
+    place = engine.data_root / "volumes" / "data" / "_data"
+    subprocess.run(["mount", "-t", "tmpfs", "stray", place], check=True)
+    leftover = engine.data_root / "rootfs" / ("a" * 64)
+    leftover.mkdir(parents=True)
+    assert found(engine) == {("mount", "stray"), ("read-write layer", "stray")}
+    mend(engine)
+    assert not leftover.exists()
+    stranger = engine.data_root / "volumes" / "stranger" / "_data"
+    stranger.mkdir(parents=True)
+    status, outcomes = doctor(engine, "--repair")
+    assert (status, outcomes[0]["difference"]["subject"], stranger.exists()) == (1, "stranger", True)
+    stranger.rmdir()
+    stranger.parent.rmdir()
+
+
+def test_an_engine_that_does_not_run_is_examined_and_mended() -> None:
+    """WIN-05: a check changes nothing; the repair is the recovery of every start."""
+    with running_engine() as engine:
+        serve(engine)
+        engine.stop()
+        assert found(engine) == set()
+        engine.in_namespace("ip", "link", "delete", veth_of_log(engine))
+        nft(engine, 'delete element ip ishmael bridges { "docker0" }')
+        nft(engine, "insert rule ip ishmael forward drop")
+        add_stray_bridge(engine)
+        damage = {
+            ("veth", "missing"),
+            ("firewall element", "missing"),
+            ("firewall rule", "stray"),
+            ("bridge", "stray"),
+        }
+        assert found(engine) == damage
+        assert found(engine) == damage, "a look changed something"
+        mend(engine)
+        engine.in_namespace("ip", "link", "delete", veth_of_log(engine))
+        nft(engine, 'delete element ip ishmael bridges { "docker0" }')
+        told = len(mended(engine))
+        engine.start()
+        assert len(mended(engine)) == told + 2, "the start told what it mended"
+        assert found(engine) == set()
+        assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+def veth_of_log(engine: Engine) -> str:
+    joined = [e.event.endpoint.endpoint_id for e in events_of(engine) if e.event.NAME == "network.endpoint_allocated"]
+    return f"veth{joined[-1][:7]}"

@@ -1,0 +1,97 @@
+"""A data root that Debian's dockerd has made is taken over."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from engine.cli.migration import bolt
+from engine.cli.migration.containerd_root import ContainerdRoot
+from tests.support.engine import COMMAND_S, ROOT, Engine
+from tests.support.images import busybox_layer, image_of, write_docker_archive
+from tests.support.servers.dockerd import running_dockerd
+from tests.support.servers.registry import tool
+
+pytestmark = pytest.mark.root
+ONCE = (
+    "[ -e /written ] && exec sleep 1000; echo upper >/written; echo named >/data/file; echo anonymous >/cache/file;"
+    "chown 7:8 /data/file; rm /bin/du; rm -r /old; mkdir /old; echo first run"
+)
+
+
+def fingerprint(root: Path) -> bytes:
+    script = "find . -printf '%p %m %U %s %T@ %C@\\n' | sort; find . -type f -exec cksum {} + | sort"
+    return subprocess.check_output(["sh", "-c", script], cwd=root)
+
+
+def stored_in_containerd(home: Path) -> str:
+    """Make an image and a snapshot where a newer dockerd would. Returns the command that mounts the snapshot."""
+    ctr = [tool("ctr"), "--address", f"{home}/exec/containerd/containerd.sock", "--namespace", "moby"]
+    archive = image_of(busybox_layer(), Env=["STORE=containerd"]).docker_archive("newer:1")
+    subprocess.run([*ctr, "images", "import", "--no-unpack", "-"], input=archive, check=True)
+    return subprocess.check_output([*ctr, "snapshots", "prepare", "--target", "/mnt", "one"], text=True)
+
+
+def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
+    """WIN-27."""
+    with contextlib.closing(Engine()) as engine:
+        home, elsewhere = engine.root / "d", f"{engine.name}-d"
+
+        def imported() -> subprocess.CompletedProcess[str]:
+            command = [sys.executable, "-m", "engine", "import-docker", str(home / "data"), "-H", engine.host]
+            return subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=2 * COMMAND_S)
+
+        write_docker_archive(str(engine.root / "busybox.tar"), "busybox:latest")
+        subprocess.run(["ip", "netns", "add", elsewhere], check=True)
+        try:
+            with running_dockerd(elsewhere, home, "--storage-driver=overlay2") as docker:
+                docker.out("load", "-i", str(engine.root / "busybox.tar"))
+                docker.out("run", "--name=base", "--net=none", "busybox", "sh", "-c", "mkdir -p /old/x; rm /bin/df")
+                image = docker.out("commit", "base", "app:1")
+                docker.out("volume", "create", "--label=team=shop", "data")
+                docker.out("network", "create", "--subnet=10.77.0.0/24", "--label=team=shop", "shop")
+                docker.out("network", "create", "--internal", "back")
+                options = "--name=web --net=shop --ip=10.77.0.9 --network-alias=www -vdata:/data -v/cache -eKEY=1"
+                docker.out("run", *options.split(), "app:1", "sh", "-c", ONCE)
+                docker.out("network", "connect", "back", "web")
+                docker.out(
+                    "create", "--name=side", "--net=container:web", "--volumes-from=web", "busybox", "ls", "/cache"
+                )
+                upper = stored_in_containerd(home)
+                assert "stop it first" in imported().stderr
+        finally:
+            subprocess.run(["ip", "netns", "delete", elsewhere], check=True)
+        before = fingerprint(home / "data")
+        engine.start()
+        done = imported()
+        assert (done.returncode, done.stdout.count(": imported\n")) == (0, 10), done.stdout + done.stderr
+
+        assert engine.out("inspect", "-f", "{{.Id}}", "app:1") == image
+        assert engine.out("inspect", "-f", "{{.Labels.team}}", "data", "shop") == "shop\nshop"
+        assert engine.json("/networks/back")["Internal"]
+        engine.cli("start", "web", "base")
+        script = "cat /written /data/file /cache/file; stat -c %u:%g /data/file; echo $KEY /bin/d[uf] /old/*"
+        assert engine.out("exec", "web", "sh", "-c", script) == "upper\nnamed\nanonymous\n7:8\n1 /bin/d[uf] /old/*"
+        networks = engine.json("/containers/web/json")["NetworkSettings"]["Networks"]
+        assert (sorted(networks), networks["shop"]["IPAddress"]) == (["back", "shop"], "10.77.0.9")
+        assert (engine.out("logs", "web"), engine.out("start", "-a", "side")) == ("first run", "file")
+        assert engine.out("run", "--rm", "newer:1", "sh", "-c", "echo $STORE") == "containerd"
+        assert f"{ContainerdRoot(home / 'data/containerd/daemon').written_by('one')} " in upper
+        assert imported().stdout.count("exists already") == 10
+        assert fingerprint(home / "data") == before
+        damaged_databases_are_refused((home / "data/network/files/local-kv.db").read_bytes())
+
+
+def damaged_databases_are_refused(database: bytes) -> None:
+    chance = random.Random(1)
+    for _ in range(1000):
+        damaged = bytearray(database)
+        for _ in range(10):
+            damaged[chance.randrange(0, len(database), 4096) + chance.randrange(64)] = chance.choice((0, 1, 3, 255))
+        with contextlib.suppress(ValueError):
+            bolt.bucket(bytes(damaged), b"libnetwork")

@@ -1,0 +1,197 @@
+"""Containers work beside the real ufw, firewalld and iptables, which run on a host of their own."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from engine.drivers.linux.network import namespaces
+from tests.support.network.firewall_host import FirewallHost
+from tests.support.network.neighbour_host import HOST_ADDRESS, OUTSIDE_ADDRESS, neighbour, standing_in
+
+pytestmark = pytest.mark.root
+WORKING = {"outgoing": True, "published": True, "sibling": True, "unpublished": False, "other network": False}
+
+
+class Site:
+    """A host with two containers on one network, a third on another, and a neighbouring host."""
+
+    def __init__(self, host: FirewallHost, outside: str) -> None:
+        self.host = host
+        self.outside = f"/run/netns/{outside}"
+
+    def start_containers(self) -> None:
+        self.host.cli("network", "create", "--subnet", "172.30.0.0/24", "yard")
+        for name, options in (
+            ("web", ("--network", "yard", "--ip", "172.30.0.80", "-p", "8080:80")),
+            ("sibling", ("--network", "yard")),
+            ("other", ()),
+        ):
+            script = "httpd -p 81; exec httpd -f"
+            self.host.cli("run", "-d", "--stop-signal", "KILL", "--name", name, *options, "busybox", "sh", "-c", script)
+
+    def namespace_of(self, container: str) -> str:
+        return f"/proc/{self.host.json(f'/containers/{container}/json')['State']['Pid']}/ns/net"
+
+    def paths(self) -> dict[str, bool]:
+        """Return which connections succeed."""
+        sibling = self.namespace_of("sibling")
+        return {
+            "outgoing": connects(sibling, OUTSIDE_ADDRESS, 9000),
+            "published": connects(self.outside, HOST_ADDRESS, 8080),
+            "sibling": connects(sibling, "172.30.0.80", 81),
+            "unpublished": connects(self.outside, "172.30.0.80", 81),
+            "other network": connects(self.namespace_of("other"), "172.30.0.80", 81),
+        }
+
+    def wait_until_working(self) -> None:
+        with contextlib.suppress(AssertionError):
+            self.host.wait_for(lambda: self.paths() == WORKING, 30)
+        assert self.paths() == WORKING
+
+    def run(self, script: str) -> str:
+        return self.host.in_namespace("sh", "-ec", script).stdout
+
+    def firewall_warnings(self) -> list[str]:
+        return [warning for warning in self.host.json("/info")["Warnings"] or () if "firewall" in warning]
+
+    def tear_down(self) -> None:
+        self.host.stop()
+        result = self.host.maintain("teardown")
+        assert (result.returncode, result.stderr) == (0, "")
+
+
+def connects(namespace: str, address: str, port: int) -> bool:
+    """The kernels answer, so the time limit does not depend on the machine's load."""
+    with open(namespace) as inside, open("/proc/thread-self/ns/net") as home:
+        with namespaces.entered(inside.fileno(), home.fileno()):
+            client = socket.socket()
+    with client:
+        client.settimeout(0.2)
+        return client.connect_ex((address, port)) == 0
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    """The engine is not started yet."""
+    host = FirewallHost()
+    try:
+        host.in_namespace("sysctl", "-qe", "net.ipv4.ip_forward=0", "net.bridge.bridge-nf-call-iptables=1")
+        with neighbour(host) as outside:
+            outside.run("ip", "route", "add", "172.30.0.0/24", "via", HOST_ADDRESS)
+            with standing_in(outside.name):
+                server = socket.create_server((OUTSIDE_ADDRESS, 9000), backlog=4096)
+            with server:
+                yield Site(host, outside.name)
+        assert "Traceback" not in host.log.read_text()
+    finally:
+        print(host.last_words())
+        host.close()
+
+
+def start(site: Site) -> None:
+    site.host.start()
+    site.host.load_busybox()
+    site.start_containers()
+
+
+def test_ufw_and_the_chain_docker_user(site: Site) -> None:
+    site.run("ufw --force enable")
+    start(site)
+    site.wait_until_working()
+    for script in ("ufw reload", "ufw disable; ufw default reject routed; ufw --force enable"):
+        site.run(script)
+        site.wait_until_working()
+    rule = "DOCKER-USER -i cable0 -m conntrack --ctstate NEW -j DROP"
+    site.run(f"iptables -I {rule}")
+    assert site.paths() == {**WORKING, "published": False}
+    site.host.restart()
+    assert site.paths() == {**WORKING, "published": False}
+    site.run(f"iptables -D {rule}; ufw default deny routed")
+    assert (site.host.maintain("doctor").returncode, site.firewall_warnings()) == (0, [])
+    site.tear_down()
+    rules = site.run("nft list ruleset").lower()
+    assert ("ishmael" in rules, "docker" in rules, "ufw-before-forward" in rules) == (False, False, True)
+
+
+def test_published_ports_can_be_left_to_ufw(site: Site) -> None:
+    config = site.host.root / "daemon.json"
+    config.write_text('{"filter-published-ports": true}')
+    site.host.flags = ("--config-file", str(config))
+    site.run("ufw --force enable")
+    start(site)
+    site.host.wait_for(lambda: site.paths() == {**WORKING, "published": False})
+    assert connects(f"/run/netns/{site.host.name}", "127.0.0.1", 8080)
+    assert connects(site.namespace_of("other"), HOST_ADDRESS, 8080)
+    site.run("ufw allow 8080/tcp")
+    with standing_in(Path(site.outside).name):
+        connection = socket.create_connection((HOST_ADDRESS, 8080), timeout=30)
+    with connection:
+        connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert connection.recv(4) == b"HTTP"
+
+
+def test_firewalld(site: Site) -> None:
+    start(site)
+    with site.host.firewalld():
+        site.wait_until_working()
+        site.run("firewall-cmd --reload")
+        site.wait_until_working()
+    with site.host.firewalld():
+        site.wait_until_working()
+        site.host.cli("rm", "-f", "web", "sibling", "other")
+        site.host.cli("network", "rm", "yard")
+        site.start_containers()
+        assert site.paths()["outgoing"], "a new network must work at once"
+        assert (site.host.maintain("doctor").returncode, site.firewall_warnings()) == (0, [])
+        site.tear_down()
+        assert "ishmael" not in site.run("nft list ruleset; ls -R /etc/firewalld | grep -v '.old$'").lower()
+
+
+def test_flushes_docker_and_hand_written_chains(site: Site) -> None:
+    start(site)
+    site.run("nft flush ruleset")
+    site.host.cli("run", "--rm", "-p", "8081:80", "busybox", "true")
+    site.wait_until_working()
+    assert "policy drop" in site.run("nft list chain ip ishmael forward"), "the host must not become a router"
+
+    # Docker 20.10 protects its containers only by the policy. For a moment, the neighbour plays one of them.
+    site.run("ip link set cable0 down; ip link set cable0 name br-docker; ip link set br-docker up")
+    site.run("iptables -N DOCKER; iptables -P FORWARD DROP")
+    site.host.wait_for(lambda: not site.paths()["outgoing"])
+    site.run("ip link set br-docker down; ip link set br-docker name cable0; ip link set cable0 up")
+    site.wait_until_working()
+    site.run("iptables -F; iptables -X")
+    site.wait_until_working()
+    if subprocess.run(site.host.command("iptables-legacy", "-P", "FORWARD", "DROP"), check=False).returncode == 0:
+        site.host.restart()
+        site.wait_until_working()
+
+    site.run(
+        "nft 'add table inet mine; add chain inet mine through { type filter hook forward priority 0; policy drop; }'"
+    )
+    (warning,) = site.host.wait_for(site.firewall_warnings)
+    assert "inet mine through" in warning
+    assert not site.paths()["outgoing"]
+    doctor = site.host.maintain("doctor")
+    assert (doctor.returncode, warning.partition("run: ")[2] in doctor.stdout) == (1, True)
+    assert site.host.request("GET", "/health")[0] == 503
+    site.run(warning.partition("run: ")[2])
+    assert site.paths() == WORKING
+    site.host.wait_for(lambda: not site.firewall_warnings())
+
+    site.run("iptables -I FORWARD -j DROP")
+    (warning,) = site.host.wait_for(site.firewall_warnings)
+    assert not site.paths()["outgoing"]
+    site.run(warning.partition("run: ")[2])
+    assert site.paths() == WORKING
+    site.host.wait_for(lambda: not site.firewall_warnings())
+
+    site.run("nft delete table inet mine; iptables -D FORWARD -j DROP; iptables -P FORWARD ACCEPT")
+    site.tear_down()
+    assert site.run("nft list ruleset; sysctl -n net.ipv4.ip_forward") == "0\n"

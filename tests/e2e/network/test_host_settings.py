@@ -1,0 +1,117 @@
+"""What containers get from the host's files and from the engine's firewall options."""
+
+from __future__ import annotations
+
+import fcntl
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.e2e.network.test_networks import address, serve
+from tests.support.engine import Engine, running_engine
+from tests.support.network.neighbour_host import Neighbour, fetch_locally, neighbour
+
+pytestmark = pytest.mark.root
+FLAGS = ("--allow-direct-routing", "--bridge-accept-fwmark=0x2/0x3", "--ip6tables=false")
+
+
+@pytest.fixture(scope="module")
+def module_engine() -> Iterator[Engine]:
+    with running_engine(*FLAGS, "--default-cgroupns-mode=private") as engine:
+        yield engine
+
+
+@pytest.fixture
+def outside(engine: Engine) -> Iterator[Neighbour]:
+    with neighbour(engine) as host:
+        host.run("ip", "route", "add", "172.16.0.0/12", "via", host.address)
+        yield host
+
+
+def test_direct_routing_opens_published_ports_and_a_mark_opens_all(engine: Engine, outside: Neighbour) -> None:
+    serve(engine, "open", "-p", "8080:80")
+    serve(engine, "closed")
+    assert outside.fetch(f"http://{address(engine, 'open')}/")
+    closed = address(engine, "closed")
+    assert outside.run("curl", "-m", "0.3", closed) != 0
+    engine.in_namespace(
+        "nft", "table ip mine { chain c { type filter hook prerouting priority 0; meta mark set 6; }; }"
+    )
+    assert outside.fetch(f"http://{closed}/")
+    engine.in_namespace("nft", "delete table ip mine")
+
+
+def test_a_routed_network_has_the_ports_without_being_the_gateway(engine: Engine, outside: Neighbour) -> None:
+    engine.cli("network", "create", "-o", "com.docker.network.bridge.gateway_mode_ipv4=routed", "routed")
+    serve(engine, "web", "-p", "8080:80")
+    engine.cli("network", "connect", "routed", "web")
+    assert outside.fetch(f"http://{address(engine, 'web', 'routed')}/")
+    engine.cli("rm", "-f", "web")
+    assert "elements" not in engine.in_namespace("nft", "list set ip ishmael opened").stdout
+
+
+@pytest.mark.parametrize("network", ["a", "routed"])
+def test_a_removal_during_a_connect_leaves_no_port(engine: Engine, network: str) -> None:
+    engine.cli("network", "create", "-o", "com.docker.network.bridge.gateway_mode_ipv4=routed", network)
+    with ThreadPoolExecutor() as other:
+        for delay_ms in range(6):
+            engine.cli("run", "-d", "--name", "web", "-p", "8080:8080", "busybox", "sleep", "99")
+            connect = other.submit(engine.request, "POST", f"/networks/{network}/connect", {"Container": "web"})
+            time.sleep(delay_ms / 1000)
+            assert engine.request("DELETE", "/containers/web?force=1")[0] == 204
+            connect.result()
+    assert " 8080" not in engine.in_namespace("nft", "list table ip ishmael").stdout
+    assert "Traceback" not in engine.log.read_text()
+
+
+def test_a_lease_on_a_containers_file_holds_nobody_up(engine: Engine) -> None:
+    engine.cli("network", "create", "front")
+    serve(engine, "web")
+    with open(engine.json("/containers/web/json")["HostsPath"]) as file:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        engine.cli("network", "connect", "front", "web")
+        assert address(engine, "web", "front") not in file.read()
+        engine.cli("restart", "-t0", "web")
+    assert address(engine, "web", "front") in engine.out("exec", "web", "cat", "/etc/hosts")
+
+
+def test_without_rules_for_ipv6_its_ports_are_relayed(engine: Engine) -> None:
+    engine.cli("network", "create", "--ipv6", "dual")
+    serve(engine, "web", "--network", "dual", "-p", "8080:80")
+    assert fetch_locally(engine, "http://[::1]:8080/")
+    assert "ip6" not in engine.in_namespace("nft", "list", "tables").stdout
+    flags, engine.flags = engine.flags, ()
+    engine.restart()
+    assert "8080" in engine.in_namespace("nft", "list table ip6 ishmael").stdout
+    engine.flags = flags
+    engine.restart()
+    assert "8080" not in engine.in_namespace("nft", "list table ip6 ishmael").stdout
+
+
+def test_privileged_containers_and_old_clients_keep_the_hosts_cgroups_on_v1(engine: Engine) -> None:
+    def mode(version: str, **host: bool) -> str:
+        made = engine.post(f"/v{version}/containers/create", {"Image": "busybox", "Cmd": ["true"], "HostConfig": host})
+        return engine.json(f"/containers/{made['Id']}/json")["HostConfig"]["CgroupnsMode"]
+
+    other = "host" if engine.json("/info")["CgroupVersion"] == "1" else "private"
+    assert (mode("1.41"), mode("1.40"), mode("1.41", Privileged=True)) == ("private", other, other)
+
+
+def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
+    """CTR-40: only the default bridge cannot use the stub of systemd-resolved, which knows the zones of a VPN."""
+    hosts_file = engine.covers["/etc/resolv.conf"] = engine.root / "resolv.conf"
+    hosts_file.write_text("")
+    engine.restart()
+    engine.cli("network", "create", "own")
+
+    def seen(network: str) -> str:
+        return engine.out("run", "--rm", "--network", network, "busybox", "cat", "/etc/resolv.conf")
+
+    hosts_file.write_text("nameserver 192.0.2.7\n")
+    assert "nameserver 192.0.2.7" in seen("bridge")
+    hosts_file.write_text("nameserver 127.0.0.53\n")
+    assert ["127.0.0.53" in seen(network) for network in ("bridge", "own", "host")] == [False, True, True]

@@ -1,0 +1,1 @@
+"""`replay` on the log of a real engine."""

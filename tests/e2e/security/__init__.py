@@ -1,0 +1,1 @@
+"""Attacks on a real engine, and its confinement."""

@@ -1,0 +1,182 @@
+"""An engine without root. It has no cgroups here; `make guest-package` tries the delegated ones."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.buildx import install_buildx
+from tests.support.processes import everybody
+from tests.support.rootless import FIRST_SUBORDINATE, USER, RootlessEngine
+from tests.support.servers.registry import tool
+
+pytestmark = pytest.mark.root
+HOST = "192.0.2.2"
+WEB = ("busybox", "httpd", "-f", "-h", "/etc")
+
+
+@pytest.fixture(scope="module")
+def own() -> Iterator[RootlessEngine]:
+    made = RootlessEngine()
+    probe = made.run("unshare", "--map-auto", "-rnmpf", "--mount-proc", made.python, "-c", "import engine, msgspec")
+    if probe.returncode:
+        subprocess.run(["ip", "netns", "delete", made.name], check=True)
+        shutil.rmtree(made.root)
+        pytest.skip(f"an ordinary user cannot run Python in a user namespace here: {probe.stderr}")
+    try:
+        made.add_uplink(f"{HOST}/24")
+        made.in_namespace("ip", "route", "replace", "default", "via", "192.0.2.1")
+        made.in_namespace("ip", "route", "add", "172.18.0.0/16", "dev", "eth0")
+        (made.home / ".config/ishmael").mkdir(parents=True)
+        runc = {"runc": {"path": str(shutil.copy(tool("runc"), made.home))}}
+        (made.home / ".config/ishmael/daemon.json").write_text(json.dumps({"runtimes": runc}))
+        made.start()
+        made.load_busybox()
+        made.cli("network", "create", "shop")
+        made.cli("run", "-d", "--name", "web", "-h", "web", "--network", "shop", "-p", "8080:80", *WEB)
+        yield made
+    finally:
+        print(made.last_words())
+        made.close()
+
+
+def answers(engine: RootlessEngine, address: str = "127.0.0.1:8080") -> None:
+    get = ("busybox", "wget", "-Y", "off", "-qO-", f"http://{address}/hostname")
+    engine.wait_for(lambda: engine.in_namespace(*get, check=False).stdout == "web\n")
+
+
+def reaches(engine: RootlessEngine, address: str) -> bool:
+    get = ("timeout", "2", "wget", "-qO-", f"http://{address}:8080/hostname")
+    return engine.out("run", "--rm", "--init", "busybox", *get, check=False) == "web"
+
+
+def uplinks(engine: RootlessEngine) -> list[int]:
+    return [pid for pid, title in everybody("cmdline") if f"{engine.exec_root}/network".encode() in title]
+
+
+def test_an_ordinary_user_publishes_a_port(own: RootlessEngine) -> None:
+    """SYS-02, SEC-11: the socket is in the user's runtime folder, and the container's root is the user."""
+    answers(own)
+    info = own.json("/info")
+    assert ("name=rootless" in info["SecurityOptions"], info["CgroupDriver"]) == (True, "none")
+    assert os.stat(f"/proc/{own.json('/containers/web/json')['State']['Pid']}").st_uid == USER
+    assert "docker0" not in own.in_namespace("ip", "link").stdout
+    assert "permission denied" in own.cli("run", "--rm", "-p", "80:80", *WEB, check=False).stderr
+    assert "172.19.0." in own.out("run", "--rm", "--network", "shop", "busybox", "nslookup", "-type=a", "web.")
+
+
+def test_the_group_of_the_user_cannot_enter_the_roots(own: RootlessEngine) -> None:
+    assert [root.stat().st_mode & 0o077 for root in (own.data_root, own.exec_root)] == [0, 0]
+
+
+def test_the_log_names_the_user_and_the_tools_find_it(own: RootlessEngine) -> None:
+    create = f"import docker; docker.APIClient({own.host!r}).create_volume('hers')"
+    assert own.run(own.python, "-c", create).stderr == ""
+    assert "carol" in own.run(own.python, "-m", "replay", "why", "hers").stdout
+    assert own.run(own.python, "-m", "engine", "doctor", "--rootless").stdout == "log and kernel agree\n"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--network=host --pid=host --ipc=host --uts=host",
+        "--network=container:web --pid=container:web --cgroupns=private",
+        "--runtime=runc",
+        "--privileged --oom-score-adj=-500",
+        "--read-only --init -t -u 1000:1000 -v data:/data --domainname=example.org",
+    ],
+)
+def test_containers_and_execs_run_with(own: RootlessEngine, options: str) -> None:
+    name = own.out("run", "-d", "--device=/dev/zero:/dev/nought", *options.split(), "busybox", "sleep", "1000")
+    assert own.out("exec", name, "sh", "-c", "ls /sys/class >/dev/null && head -c3 /dev/nought") == "\0\0\0"
+    assert "sleep 1000" in own.out("top", name)
+    assert "httpd" not in own.out("top", name)
+    own.cli("run", "--rm", f"--pid=container:{name}", "busybox", "true")
+    own.cli("rm", "-f", name)
+
+
+def test_files_belong_to_the_user_and_its_subordinate_ids(own: RootlessEngine) -> None:
+    script = "touch /h/a /h/b; chown 7 /h/b; touch /host/passwd"
+    done = own.cli(
+        "run", "--rm", "-v", f"{own.home}:/h", "-v", f"{own.root}:/host", "busybox", "sh", "-c", script, check=False
+    )
+    assert "Permission denied" in done.stderr
+    assert [(own.home / name).stat().st_uid for name in "ab"] == [USER, FIRST_SUBORDINATE + 6]
+
+
+def test_a_step_gets_its_secret(own: RootlessEngine, tmp_path: Path) -> None:
+    install_buildx(own)
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN --mount=type=secret,id=s,uid=7 grep -q / /run/secrets/s")
+    own.cli("build", "--secret", "id=s,env=PATH", str(tmp_path))
+
+
+def test_a_replaced_folder_stays_replaced_in_builds_commits_and_archives(
+    own: RootlessEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DOCKER_BUILDKIT", "0")  # also on a machine that has buildx
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY Dockerfile /d/old\nRUN rm -r /d; mkdir /d; touch /d/new\n")
+    own.cli("build", "-t", "built", str(tmp_path))
+    assert own.out("run", "--name", "changed", "built", "sh", "-c", "ls /d; rm -r /d; mkdir /d") == "new"
+    own.cli("cp", str(tmp_path / "Dockerfile"), "changed:/d/last")
+    own.cli("commit", "changed", "committed")
+    assert own.out("run", "--rm", "committed", "ls", "/d") == "last"
+    archive = own.request("GET", "/images/committed/get")[1]
+    assert b"user.overlay" not in archive
+    assert b"user.ishmael" not in archive
+
+
+def test_what_needs_cgroups_or_root_says_so(own: RootlessEngine) -> None:
+    assert "Limitation discarded" in own.cli("run", "--rm", "-m", "20m", "busybox", "true").stderr
+    assert "without cgroups" in own.cli("pause", "web", check=False).stderr
+    assert "rootless" in own.cli("swarm", "init", check=False).stderr
+    assert own.json("/containers/web/stats?stream=0&one-shot=1")["memory_stats"]["usage"] > 0
+    assert "/etc/subuid" in own.cli("run", "--rm", "-u", "70000", "busybox", "true", check=False).stderr
+    own.cli("commit", "web")
+
+
+@pytest.mark.parametrize("program", ["pasta", "slirp4netns"])
+def test_containers_outlive_the_engine_and_reach_other_hosts(own: RootlessEngine, program: str) -> None:
+    if not shutil.which(program):
+        pytest.skip(f"needs {program}")
+    before = own.json("/containers/web/json")["State"]
+    own.kill()
+    own.wait_for(lambda: not uplinks(own))
+    own.flags = ("--rootless-network", program)
+    own.start()
+    answers(own)
+    assert own.json("/containers/web/json")["State"] == before
+    own.wait_for(lambda: reaches(own, HOST))
+    os.kill(uplinks(own)[0], 9)
+    own.wait_for(lambda: reaches(own, HOST))
+    assert not reaches(own, "169.254.213.2")  # the gateway must not stand for the host's loopback
+
+
+@pytest.mark.parametrize("engine_too", [False, True])
+def test_no_container_outlives_its_supervisor(own: RootlessEngine, engine_too: bool) -> None:
+    seconds = f"{os.getpid()}0001"
+    own.cli("run", "-d", "-u", "5", "busybox", "sleep", seconds)
+    if engine_too:
+        own.kill()
+    own.end_supervisor()
+    if engine_too:
+        own.wait_for(lambda: not own.supervisors())
+        own.start()
+    own.wait_for(lambda: not any(seconds.encode() in title for _, title in everybody("cmdline")))
+    own.wait_for(lambda: not own.json("/containers/json"))
+    own.cli("start", "web")
+    answers(own)
+
+
+def test_a_user_without_subordinate_ids_is_told_what_to_do(own: RootlessEngine) -> None:
+    file = own.root / "etc/subgid"
+    before = file.read_text()
+    file.write_text("")
+    done = own.run(own.python, "-m", "engine", "--rootless", "--exec-root", str(own.runtime / "other"))
+    file.write_text(before)
+    assert "usermod --add-subgids" in done.stderr

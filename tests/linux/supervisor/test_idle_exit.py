@@ -1,0 +1,110 @@
+"""A supervisor that holds nothing is ended, and no request notices that."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+
+import pytest
+import trio
+
+from engine.drivers.linux.runtime import connection, driver
+from engine.errors import PortError
+from tests.linux.supervisor.test_prefork import until
+from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "SPARE_S", 0.004)
+    monkeypatch.setattr(connection, "FIRST_LOOK_S", 0)
+
+
+async def until_dismissed(port: RuntimeFixture) -> None:
+    with trio.fail_after(DEADLINE_S):
+        while await port.runtime._connection.is_there():  # noqa: ASYNC110 - another process
+            await trio.sleep(0.01)
+
+
+async def test_a_supervisor_stays_for_a_process_and_for_its_exit(port: RuntimeFixture) -> None:
+    await until_dismissed(port)
+    assert not (await port.runtime.list()).running
+    assert port.runtime._connection.dismissed
+    launch = port.launch("sh", "-c", "sleep 0.2; echo ahoy; exit 3")
+    await port.runtime.start(launch)
+    await port.runtime.drained(launch.container_id, 1)
+    await trio.sleep(0.1)
+    assert [each.exit_code for each in (await port.runtime.list()).exits] == [3]
+    await port.runtime.forget(launch.container_id, 1)
+    await until_dismissed(port)
+    assert (logged(launch), (await port.runtime.list()).orphans) == ("ahoy\n", ())
+
+
+async def test_no_request_is_lost_around_a_dismissal(port: RuntimeFixture) -> None:
+    for step in range(40):
+        await port.runtime.signal("nobody", signal.SIGTERM)
+        await trio.sleep(0.003 + step / 10_000)
+
+
+@pytest.mark.parametrize("lack", [OSError(24, "Too many open files"), RuntimeError("can't start new thread")])
+async def test_a_request_waits_until_a_supervisor_can_be_started(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch, lack: Exception
+) -> None:
+    async def fail_once(*arguments: object, **options: object) -> None:
+        monkeypatch.setattr(trio, "run_process", real)
+        raise ExceptionGroup("", [lack])
+
+    await until_dismissed(port)
+    real = trio.run_process
+    monkeypatch.setattr(trio, "run_process", fail_once)
+    monkeypatch.setattr(driver, "RESTART_INTERVAL_S", 0)
+    await port.runtime.signal("nobody", signal.SIGTERM)
+
+
+async def test_requests_work_after_a_dismissal_that_could_not_be_sent(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send(self: connection.Connection, data: bytes, fds: tuple[int, ...]) -> bool:
+        if b"leave" in data:
+            raise OSError(errno.ENOBUFS, "No buffer space available")
+        return real(self, data, fds)
+
+    real = connection.Connection._sent_at_once
+    monkeypatch.setattr(connection.Connection, "_sent_at_once", send)
+    monkeypatch.setattr(connection, "REQUEST_WAIT_S", 5)
+    await port.runtime.signal("nobody", signal.SIGTERM)
+    await until(lambda: port.runtime._connection.dismissed)
+    await port.runtime.signal("nobody", signal.SIGTERM)
+
+
+async def test_a_request_that_finds_no_descriptor_does_not_keep_the_supervisor(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object) -> int:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(os, "memfd_create", fail)
+    with pytest.raises(PortError, match="Too many open files"):
+        await port.runtime.start(port.launch("true", env=(f"LARGE={'x' * 100_000}",)))
+    await until_dismissed(port)
+
+
+async def test_a_start_without_its_log_server_makes_no_scope(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The scope's placeholder would keep the supervisor, and its unit would hold up the next start."""
+    scopes: list[object] = []
+
+    async def start_scope(scope: object, *arguments: object, **options: object) -> None:
+        scopes.append(scope)
+
+    monkeypatch.setattr(driver.systemd, "start_scope", start_scope)
+    launch = port.launch("true", log_driver="syslog", log={"syslog-address": f"unix://{port.directory}/missing"})
+    launch.spec["linux"]["cgroupsPath"] = f"system.slice:docker:{launch.container_id}"
+    with pytest.raises(PortError, match="failed to initialize logging driver"):
+        await port.runtime.start(launch)
+    assert not scopes
+    await until_dismissed(port)

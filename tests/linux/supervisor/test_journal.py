@@ -1,0 +1,36 @@
+"""The supervisor's journal of exits: damaged entries are ignored (WIN-09, WIN-20)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from engine.drivers.linux.supervisor.server.journal import Journal
+
+EXIT = {
+    "container_id": "c" * 64, "run": 2, "exec_id": "", "exit_code": 7, "oom_killed": False, "finished_at_ns": 12_345
+}  # fmt: skip
+
+
+def journal(tmp_path: Path) -> tuple[Journal, Path]:
+    made = Journal(str(tmp_path))
+    made.record(dict(EXIT), durable=True)
+    (path,) = tmp_path.iterdir()
+    return made, path
+
+
+def test_an_exit_is_read_as_it_was_recorded(tmp_path: Path) -> None:
+    made, path = journal(tmp_path)
+    assert made.read() == [EXIT]
+    made.forget("c" * 64, 2, "")
+    assert not path.exists()
+
+
+def test_no_damage_to_a_file_makes_it_another_exit(tmp_path: Path) -> None:
+    made, path = journal(tmp_path)
+    whole = path.read_bytes()
+    damaged = [whole[:length] for length in range(len(whole))]
+    damaged += [whole[:at] + bytes([whole[at] ^ bit]) + whole[at + 1 :] for at in range(len(whole)) for bit in (1, 16)]
+    for data in damaged:
+        path.write_bytes(data)
+        assert made.read() == [], data
+        assert not path.exists(), data

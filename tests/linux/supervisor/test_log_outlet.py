@@ -1,0 +1,387 @@
+"""The connection to a log server: what is buffered, dropped and sent again; with real sockets (LOG-04, LOG-05)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import ssl
+import struct
+import threading
+import time
+import unittest.mock
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.aggregates.values.logging.servers import LogServer
+from engine.drivers.linux.logging import connect
+from engine.drivers.linux.logging.servers import queue, server
+from engine.drivers.linux.supervisor.logs import secure
+from engine.drivers.linux.supervisor.logs.journald import send_as_file
+from engine.drivers.linux.supervisor.logs.outlet import Outlet
+from engine.drivers.linux.supervisor.logs.spool import Spool
+from engine.drivers.linux.supervisor.loop import Loop
+from tests.support.servers.log_servers import certificate
+from tests.unit.peers.test_floods import key_updates
+from tests.unit.peers.test_handshakes import showing, slow_certificate
+
+DEADLINE_S = 20
+ONCE: dict[str, Any] = {"wait_s": 1000.0, "wait_max_s": 1000.0}
+
+
+class Listening:
+    """A server from which the test accepts and reads when it wants."""
+
+    def __init__(self, port: int = 0) -> None:
+        self.socket = socket.create_server(("127.0.0.1", port))
+        self.socket.settimeout(DEADLINE_S)
+        self.port: int = self.socket.getsockname()[1]
+        self.server = server(LogServer(network="tcp", host="127.0.0.1", port=self.port))
+
+    def accept(self) -> socket.socket:
+        taken, _ = self.socket.accept()
+        taken.settimeout(DEADLINE_S)
+        return taken
+
+    def close(self) -> None:
+        self.socket.close()
+
+
+@pytest.fixture
+def listening() -> Iterator[Listening]:
+    made = Listening()
+    with contextlib.closing(made):
+        yield made
+
+
+@pytest.fixture
+def loop() -> Loop:
+    return Loop()
+
+
+def turn_until(loop: Loop, fact: Callable[[], object]) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while not fact():
+        assert time.monotonic() < deadline, "it did not come true"
+        loop.turn(0.05)
+
+
+def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lambda: None, **rules: object) -> Outlet:
+    given = {"patience": 0, "wait_s": 0.02, "wait_max_s": 0.1, **rules}
+    limits = {name: given.pop(name) for name in ("limit", "lossy") if name in given}
+    return Outlet({"server": to, "queue": {**queue({}, **given), **limits}}, fd, loop, on_room)  # type: ignore[arg-type]
+
+
+def test_it_connects_by_itself_when_there_is_something_to_send(loop: Loop, listening: Listening) -> None:
+    way = outlet(loop, listening.server)
+    way.give([b"one\n", b"two\n"])
+    done: list[int] = []
+    way.leave(lambda: done.append(1))
+    turn_until(loop, lambda: done)
+    with listening.accept() as taken:
+        assert taken.makefile("rb").read() == b"one\ntwo\n"
+    assert way.lost == 0
+
+
+def test_a_slow_server_fills_the_queue_and_room_is_told(loop: Loop, listening: Listening) -> None:
+    room: list[int] = []
+    way = outlet(loop, listening.server, on_room=lambda: room.append(1), limit=100_000)
+    entries = [b"%099d\n" % number for number in range(200)]
+    given = 0
+    while not (way.full and way._sock):
+        if not way.full:
+            way.give(entries)
+            given += len(entries)
+        loop.turn(0.01)
+    room.clear()
+    taken = listening.accept()
+    received: list[bytes] = []
+    reader = threading.Thread(target=lambda: received.append(taken.makefile("rb").read()))
+    reader.start()
+    turn_until(loop, lambda: room)
+    assert not way.full
+    done: list[int] = []
+    way.leave(lambda: done.append(1))
+    turn_until(loop, lambda: done)
+    reader.join()
+    taken.close()
+    assert received[0] == b"".join(entries) * (given // len(entries))
+
+
+def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, listening: Listening) -> None:
+    way = outlet(loop, listening.server)
+    way.give([b"first\n"])
+    turn_until(loop, lambda: way._sock)
+    with listening.accept() as taken:
+        assert taken.recv(100) == b"first\n"
+    listening.close()
+    turn_until(loop, lambda: not way._sock)
+    way.give([b"second\n"])
+    turn_until(loop, lambda: way._failures > 2)
+    again = Listening(listening.port)
+    turn_until(loop, lambda: way._sock)
+    with again.accept() as taken:
+        assert taken.recv(100) == b"second\n"
+    again.close()
+    assert way.lost == 0
+
+
+def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
+    """LOG-05: mode non-blocking."""
+    listening.close()
+    way = outlet(loop, listening.server, lossy=True, limit=1000)
+    way.give([b"%09d\n" % number for number in range(500)])
+    assert not way.full
+    assert way.lost == 400
+    again = Listening(listening.port)
+    turn_until(loop, lambda: way._sock)
+    with again.accept() as taken:
+        assert taken.recv(10) == b"000000400\n"
+    again.close()
+
+
+def test_patience_ends_and_output_flows_again(loop: Loop, listening: Listening) -> None:
+    """LOG-05: mode blocking; like moby's drivers, the outlet drops a message after a number of attempts."""
+    listening.close()
+    room: list[int] = []
+    way = outlet(loop, listening.server, patience=3, limit=1000, on_room=lambda: room.append(1))
+    way.give([b"%09d\n" % number for number in range(500)])
+    assert way.full
+    room.clear()
+    turn_until(loop, lambda: room)
+    assert not way.full
+    assert way.lost == 400
+
+
+def test_an_ended_process_is_not_held_up_for_ever(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("engine.drivers.linux.supervisor.logs.outlet.LEAVE_S", 0.1)
+    listening.close()
+    way = outlet(loop, listening.server, limit=10)
+    way.give([b"never", b"delivered"])
+    assert way.full
+    way.hurry()
+    assert not way.full
+    done: list[int] = []
+    way.leave(lambda: done.append(1))
+    turn_until(loop, lambda: done)
+
+
+def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening) -> None:
+    """LOG-04: fluentd-request-ack."""
+    entries = [b"one-" + b"1" * 24, b"two-" + b"2" * 24]
+    way = outlet(loop, listening.server, acks=True)
+    way.give(entries)
+    turn_until(loop, lambda: way._unacked)
+    with listening.accept() as taken:
+        assert taken.recv(1000) == b"".join(entries)
+        taken.sendall(b"\x81\xa3ack\xb8" + b"1" * 24)
+        turn_until(loop, lambda: len(way._unacked) == 1)
+    turn_until(loop, lambda: way._dialled_at and not way._unacked)
+    done: list[int] = []
+    way.leave(lambda: done.append(1))
+    turn_until(loop, lambda: way._unacked)
+    with listening.accept() as taken:
+        assert taken.recv(1000) == entries[1]
+        taken.sendall(b"\x81\xa3ack\xd9\x18" + b"2" * 24)
+        turn_until(loop, lambda: done)
+    assert way.lost == 0
+
+
+def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
+    """LOG-04: the first copier is killed; the supervisor has kept the data that its server had not accepted."""
+    kept = os.memfd_create("spool")
+    listening.close()
+    rules = queue({}, patience=0, wait_s=0.02, wait_max_s=0.1)
+    spec = {"server": listening.server, "queue": {**rules, "limit": 30_000}}
+    # It is killed before its next attempt
+    once = {**spec, "queue": {**spec["queue"], "wait_s": 60.0, "wait_max_s": 60.0}}
+    first = Outlet({**once, "spool_fd": os.dup(kept)}, -1, loop, lambda: None)
+    entries = [b"%099d\n" % number for number in range(400)]
+    first.give(entries[:300])
+    turn_until(loop, lambda: first._failures)  # from here on it does nothing more
+    first.give(entries[300:])
+    again = Listening(listening.port)
+    second = Outlet({**spec, "spool_fd": os.dup(kept)}, -1, Loop(), lambda: None)
+    assert second.full
+    done: list[int] = []
+    second.leave(lambda: done.append(1))
+    turn_until(second._loop, lambda: done)
+    with again.accept() as taken:
+        assert taken.makefile("rb").read() == b"".join(entries)
+    again.close()
+    assert os.fstat(kept).st_size == 0
+    os.close(kept)
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, 3), st.lists(st.binary(max_size=50), max_size=5)), max_size=20),
+    st.integers(0, 100),
+)
+def test_a_spool_gives_back_what_is_not_done_whatever_happened(steps: list, limit: int) -> None:
+    """Compared with a list; an incomplete entry at the end is ignored."""
+    fd = os.memfd_create("spool")
+    with unittest.mock.patch("engine.drivers.linux.supervisor.logs.spool.DEAD_SIZE_MAX", limit):
+        spool, model = Spool(fd), []
+        for count, entries in steps:
+            spool.keep(entries)
+            model += entries
+            spool.drop(count)
+            del model[:count]
+            assert Spool(fd).load() == model
+            assert len(spool) == len(model)
+    if model:
+        os.ftruncate(fd, os.fstat(fd).st_size - 1)
+        assert Spool(fd).load() == model[:-1]
+    os.close(fd)
+
+
+def test_datagrams_to_nobody_are_lost_and_nothing_else(loop: Loop) -> None:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    way = outlet(loop, server(LogServer(network="udp", host="127.0.0.1", port=port)))
+    way.give([b"x"] * 3000)
+    done: list[int] = []
+    way.leave(lambda: done.append(1))
+    turn_until(loop, lambda: done)
+
+
+def test_a_datagram_that_is_too_big_goes_as_a_file(loop: Loop, tmp_path: Path) -> None:
+    """LOG-04: the journal accepts this."""
+    path = str(tmp_path / "socket")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(path)
+        to = server(paths=(("unixgram", path),))
+        way = Outlet({"server": to, "queue": queue({}, patience=0)}, -1, loop, lambda: None, send_as_file)
+        way.give([b"small", b"B" * 5_000_000])
+        assert receiver.recv(100) == b"small"
+        data, fds, _, _ = socket.recv_fds(receiver, 100, 1)
+        assert data == b""
+        with open(fds[0], "rb") as file:
+            file.seek(0)
+            assert file.read() == b"B" * 5_000_000
+
+
+def test_a_servers_certificates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, tmp_path: Path) -> None:
+    """The loop copies the output of all containers. Its CPU time is measured, because the machine may be busy."""
+    hostile = showing(tmp_path, 4 * slow_certificate(), ssl.PROTOCOL_TLS_SERVER)
+
+    def serve() -> None:
+        with contextlib.suppress(OSError):
+            hostile.wrap_socket(listening.accept(), server_side=True).close()
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    began_s = time.thread_time()
+    way = outlet(loop, server(LogServer(network="tls", host="127.0.0.1", port=listening.port)), **ONCE)
+    way.give([b"not for you"])
+    turn_until(loop, lambda: way._failures)
+    assert time.thread_time() - began_s < 0.15
+    thread.join()
+
+
+async def test_a_tls_file_that_never_opens_fails_only_its_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "DEADLINE_S", 0.2)
+    os.mkfifo(fifo := tmp_path / "ca.pem")
+    to = server(LogServer(network="tls", host="127.0.0.1", port=1), tls={"ca": str(fifo)})
+    with pytest.raises(connect.NoLogServer, match="timeout"):
+        await connect.connect_to_log({"driver": "syslog", "server": to})
+    os.close(os.open(fifo, os.O_RDWR))  # ends the thread, if it waits already
+
+
+def stay_silent(taken: socket.socket) -> None:
+    taken.makefile("rb").read()
+
+
+def leave_at_once(taken: socket.socket) -> None:
+    """After this end, Python's `wrap_socket` takes the socket for one that was never connected."""
+    taken.shutdown(socket.SHUT_WR)
+    taken.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def ask_for_hellos(taken: socket.socket) -> None:
+    deadline = time.monotonic() + 2 * DEADLINE_S
+    while time.monotonic() < deadline:
+        taken.sendall(10_000 * bytes.fromhex("160303000400000000"))
+
+
+@pytest.mark.parametrize("behave", [stay_silent, leave_at_once, ask_for_hellos])
+def test_a_handshake_that_does_not_end_is_a_failure(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch, behave: Callable[[socket.socket], None]
+) -> None:
+    """Otherwise a container in mode blocking would wait for ever, whatever its driver's patience is."""
+    monkeypatch.setattr(secure, "HANDSHAKE_S", 0.5)
+
+    def serve() -> None:
+        with contextlib.suppress(OSError), listening.accept() as taken:
+            behave(taken)
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
+    way = outlet(loop, to, limit=10, patience=1, **ONCE)
+    way.give(20 * [b"entry\n"])
+    assert way.full
+    turn_until(loop, lambda: not way.full)
+    thread.join()
+
+
+def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, tmp_path: Path) -> None:
+    """LOG-04: tcp+tls."""
+    cert, context = certificate(tmp_path)
+    received: list[bytes] = []
+
+    def serve() -> None:
+        for _ in range(2):
+            with contextlib.suppress(ssl.SSLError), context.wrap_socket(listening.accept(), server_side=True) as taken:
+                received.append(taken.makefile("rb").read())
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    found = LogServer(network="tls", host="127.0.0.1", port=listening.port)
+    stranger = outlet(loop, server(found), **ONCE)
+    stranger.give([b"not for you"])
+    turn_until(loop, lambda: stranger._failures)
+    friend = outlet(loop, server(found, tls={"ca": str(cert)}))
+    friend.give([b"%d\n" % number for number in range(50_000)])
+    done: list[int] = []
+    friend.leave(lambda: done.append(1))
+    turn_until(loop, lambda: done)
+    thread.join()
+    assert received == [b"".join(b"%d\n" % number for number in range(50_000))]
+
+
+def test_key_updates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, tmp_path: Path) -> None:
+    """Such records have no data, so OpenSSL would read them in one call for as long as they come."""
+    hostile = showing(tmp_path, "", ssl.PROTOCOL_TLS_SERVER)
+    hostile.keylog_filename = str(keys := tmp_path / "keys")
+    hostile.num_tickets = 0
+
+    def flood() -> None:
+        with hostile.wrap_socket(listening.accept(), server_side=True) as connection:
+            [line] = [line for line in keys.read_text().splitlines() if line.startswith("SERVER_TRAFFIC_SECRET_0")]
+            records = key_updates(bytes.fromhex(line.split()[2]), 30_000)
+            with socket.socket(fileno=connection.detach()) as raw, contextlib.suppress(OSError):
+                raw.setblocking(True)
+                raw.sendall(records)
+                raw.recv(100)
+
+    thread = threading.Thread(target=flood)
+    thread.start()
+    to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
+    way = outlet(loop, {**to, "tls": {**to["tls"], "verify": False}}, **ONCE)
+    way.give([b"line"])
+    turn_until(loop, lambda: way._sock)
+    began_s = time.thread_time()
+    turn_until(loop, lambda: way._sock is None)
+    assert time.thread_time() - began_s < 0.15
+    thread.join()

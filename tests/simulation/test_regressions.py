@@ -1,0 +1,487 @@
+"""Faults that simulations found, each as a small test that does not depend on seeds."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from engine.aggregates.container.lifecycle import Status
+from engine.errors import PortError
+from engine.planning.builder.requests import ArchiveBuild
+from tests.simulation.checkers import settled
+from tests.simulation.faults import Faults, SimulatedClock
+from tests.simulation.lives import IMAGE, Answer, Cut, Lives
+from tests.simulation.machine import Behaviour, Machine
+from tests.simulation.simulation import MEMORY, determined
+from tests.support.cancelling import cancel_everywhere
+from tests.support.images import layer_of
+from tests.support.served_engine import CAUSE
+from tests.unit.operations.image.test_cancelled import ignore
+from tests.unit.operations.image.test_pull import once
+
+
+class World:
+    """One engine on one machine, with only the faults of the test."""
+
+    def __init__(self, lives: Lives, machine: Machine) -> None:
+        self.lives, self.machine = lives, machine
+        self.clock = SimulatedClock()
+
+    async def ask(self, method: str, path: str, body: Any = None, *, status: int = 0) -> Answer:
+        answer = await self.lives.ask(method, path, body)
+        assert not status or answer.status == status, answer
+        return answer
+
+    async def create(self, name: str, behaviour: Behaviour = Behaviour(), **host: Any) -> None:  # noqa: B008 - frozen
+        body = {"Image": IMAGE, "Cmd": behaviour.words, "ExposedPorts": {"80/tcp": {}}, "HostConfig": host}
+        await self.ask("POST", f"/containers/create?name={name}", body, status=201)
+
+    def state(self, name: str) -> Any:
+        assert self.lives.engine is not None
+        return self.lives.engine.reactor_context.views.containers.find(name)
+
+    async def at_rest(self) -> None:
+        """Wait until everything has its outcome, and check that machine and log agree."""
+        wrong: list[str] = ["nobody looked"]
+        for _ in range(200):
+            await trio.sleep(0.5)
+            wrong = settled(self.lives.disk / "events.db", self.machine, self.clock.now_ns())
+            if not wrong:
+                return
+        raise AssertionError(wrong)
+
+    def refuse(self, verb: str, times: int = 1, *, after: bool = False) -> None:
+        """Let the next calls of a driver's method fail, before or after their effect."""
+        faults = self.lives._faults
+        perform = faults.perform
+        left = times
+
+        async def refusing(gate: Any, asked: str, effect: Callable[[], Any], **options: Any) -> Any:
+            nonlocal left
+            if asked != verb or not left:
+                return await perform(gate, asked, effect, **options)
+            left -= 1
+            if after:
+                await perform(gate, asked, effect, **options)
+            raise PortError(verb, f"simulated fault of {verb}", errno=5)
+
+        faults.perform = refusing  # type: ignore[method-assign, assignment]
+
+    def hold(self, verb: str, *, after: bool = False, calls_before: int = 0) -> trio.Event:
+        """Let the next call of a driver's method, or a later one, wait for the returned event, before or after its
+        effect."""
+        faults = self.lives._faults
+        perform = faults.perform
+        calls, go_on = 0, trio.Event()
+
+        async def holding(gate: Any, asked: str, effect: Callable[[], Any], **options: Any) -> Any:
+            nonlocal calls
+            calls += asked == verb
+            if asked != verb or calls != calls_before + 1:
+                return await perform(gate, asked, effect, **options)
+            if not after:
+                await go_on.wait()
+            done = await perform(gate, asked, effect, **options)
+            await go_on.wait()
+            return done
+
+        faults.perform = holding  # type: ignore[method-assign, assignment]
+        return go_on
+
+
+def play(tmp_path: Path, story: Callable[[World], Awaitable[None]]) -> None:
+    async def main() -> None:
+        from random import Random
+
+        clock = SimulatedClock()
+        async with trio.open_nursery() as nursery:
+            machine = Machine(Random(1), nursery, clock.now_ns)
+            lives = Lives(tmp_path, Random(1), machine, Faults(Random(1)))
+            async with trio.open_nursery() as engines:
+                engines.start_soon(lives.run)
+                await story(World(lives, machine))
+                lives.stopping = True
+                lives.stop()
+            assert machine.violations == []
+            machine.close()
+            nursery.cancel_scope.cancel()
+
+    assert MEMORY
+    with determined(1):
+        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_an_undo_that_is_refused_is_done_before_the_failure_is_told(tmp_path: Path) -> None:
+    """CTR-08, NET-14: otherwise another container would get the port while the kernel still sends its traffic to this
+    one."""
+
+    async def story(world: World) -> None:
+        await world.create("web", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
+        world.refuse("write folder")
+        world.refuse("leave", times=3)
+        await world.ask("POST", "/containers/web/start", status=500)
+        assert world.machine.published == {}
+        await world.ask("POST", "/containers/web/start", status=204)
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_pause_that_fails_leaves_nothing_frozen(tmp_path: Path) -> None:
+    """CTR-13: some or all of the processes may be frozen when the freezer fails."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        await world.ask("POST", "/containers/web/start", status=204)
+        world.refuse("freeze", after=True)
+        await world.ask("POST", "/containers/web/pause", status=500)
+        assert world.state("web").status is Status.RUNNING
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_refused_creation_leaves_no_key(tmp_path: Path) -> None:
+    """CTR-03: repeated requests with a name in use must not fill the key store."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        assert world.lives.engine is not None
+        keys = set(world.lives.engine.reactor_context.vault.owners())
+        body = {"Image": IMAGE, "Env": ["A=b"]}
+        await world.ask("POST", "/containers/create?name=web", body, status=409)
+        assert set(world.lives.engine.reactor_context.vault.owners()) == keys
+
+    play(tmp_path, story)
+
+
+def test_a_container_leaves_a_network_only_when_its_start_is_over(tmp_path: Path) -> None:
+    """NET-05: after a disconnect during a start, the address stayed allocated without an owner."""
+
+    async def story(world: World) -> None:
+        await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
+        await world.create("web", NetworkMode="front")
+        faults = world.lives._faults
+        faults.on, faults.slow, faults.refuse, faults.lie = True, 1.0, 0.0, 0.0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/containers/web/start")
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(world.ask, "POST", "/networks/front/disconnect", {"Container": "web"})
+        faults.on = False
+        assert world.state("web").endpoints == ()
+        await world.ask("DELETE", "/networks/front", status=204)
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_published_ports_lead_to_the_same_endpoint_after_a_restart_of_the_engine(tmp_path: Path) -> None:
+    """NET-14, NET-22: they have moved to a network that was connected later and sorts before the others."""
+
+    async def story(world: World) -> None:
+        for name in ("front", "back"):
+            await world.ask("POST", "/networks/create", {"Name": name}, status=201)
+        await world.create("web", NetworkMode="front", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
+        await world.ask("POST", "/containers/web/start", status=204)
+        await world.ask("POST", "/networks/back/connect", {"Container": "web"}, status=200)
+        published = dict(world.machine.published)
+        world.lives.die()
+        await world.ask("GET", "/containers/json", status=200)
+        assert world.machine.published == published
+        await world.ask("POST", "/networks/front/disconnect", {"Container": "web"}, status=200)
+        assert world.machine.published == published != {}
+        await world.ask("POST", "/networks/back/disconnect", {"Container": "web"}, status=200)
+        assert world.machine.published == {}
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_restart_that_meets_a_stop_is_answered_and_leaves_the_container_running(tmp_path: Path) -> None:
+    """CTR-12: the later stop replaced the restart, and the client of the restart waited without end."""
+
+    async def story(world: World) -> None:
+        await world.create("web", Behaviour(on_term=None))
+        await world.ask("POST", "/containers/web/start", status=204)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(world.ask, "POST", "/containers/web/restart?t=9", status=204))
+            await trio.sleep(0.1)
+            nursery.start_soon(partial(world.ask, "POST", "/containers/web/stop?t=1", status=204))
+        assert world.state("web").status is Status.RUNNING
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_start_holds_nothing_on_a_network_that_was_left_in_the_same_breath(tmp_path: Path) -> None:
+    """NET-05: a start that was composed before the disconnect kept an address without an owner."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/networks/bridge/disconnect", {"Container": "web"})
+            nursery.start_soon(world.ask, "POST", "/containers/web/start")
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_network_that_a_start_of_the_engine_could_not_make_again_is_made_later(tmp_path: Path) -> None:
+    """NET-07: after a reboot, one failure left the network without its bridge until the next restart."""
+
+    async def story(world: World) -> None:
+        await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
+        world.lives.die()
+        world.machine.reboot()
+        world.refuse("create network", times=3)
+        await world.ask("GET", "/containers/json", status=200)
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_stop_that_waits_for_a_start_does_not_hold_up_the_end_of_the_engine(tmp_path: Path) -> None:
+    """CTR-10, SYS-12: it continues without its client, but not without its engine."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        faults = world.lives._faults
+        faults.on, faults.slow, faults.refuse, faults.lie = True, 1.0, 0.0, 0.0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(unanswered, world, "POST", "/containers/web/start")
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(unanswered, world, "POST", "/containers/web/stop")
+            await trio.testing.wait_all_tasks_blocked()
+            world.lives.stop()
+        faults.on = False
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+async def unanswered(world: World, method: str, path: str) -> None:
+    with pytest.raises(Cut):
+        await world.ask(method, path)
+
+
+def test_a_stop_goes_on_without_its_client(tmp_path: Path) -> None:
+    """CTR-10: also while it waits for a start."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        faults = world.lives._faults
+        faults.on, faults.slow, faults.refuse, faults.lie = True, 1.0, 0.0, 0.0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/containers/web/start")
+            await trio.testing.wait_all_tasks_blocked()
+            with trio.move_on_after(0.0001):
+                await world.ask("POST", "/containers/web/stop")
+        faults.on = False
+        await world.at_rest()
+        assert world.state("web").status is Status.EXITED
+
+    play(tmp_path, story)
+
+
+def test_a_shared_namespace_outlives_its_owner_without_the_owners_interface(tmp_path: Path) -> None:
+    """CTR-38: the next container got the address while the sharing container still used it."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        await world.ask("POST", "/containers/web/start", status=204)
+        for name, owner in (("log", "web"), ("app", "log")):
+            body = {"Image": IMAGE, "HostConfig": {"NetworkMode": f"container:{owner}"}}
+            await world.ask("POST", f"/containers/create?name={name}", body, status=201)
+            await world.ask("POST", f"/containers/{name}/start", status=204)
+        for name in ("log", "web"):
+            await world.ask("POST", f"/containers/{name}/kill", status=204)
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_network_that_can_not_be_made_leaves_no_bridge(tmp_path: Path) -> None:
+    """NET-01: an engine created the bridge and died, the next one failed to create the network, and the bridge had no
+    owner until the one after that."""
+
+    async def story(world: World) -> None:
+        await world.ask("GET", "/networks", status=200)  # the default networks exist
+        world.refuse("create network", after=True)
+        await world.ask("POST", "/networks/create", {"Name": "front"}, status=500)
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_pause_that_comes_too_late_does_not_freeze_the_next_run(tmp_path: Path) -> None:
+    """CTR-13: the container ended during the pause, and its policy started it again."""
+
+    async def story(world: World) -> None:
+        await world.create("web", RestartPolicy={"Name": "always"})
+        await world.ask("POST", "/containers/web/start", status=204)
+        go_on = world.hold("freeze")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/containers/web/pause")
+            await trio.testing.wait_all_tasks_blocked()
+            first = world.machine.find(world.state("web").container_id)
+            assert first is not None
+            world.machine.end(first, 1)
+            await trio.sleep(5)
+            go_on.set()
+        await world.at_rest()
+        assert (world.state("web").status, world.state("web").run) == (Status.RUNNING, 2)
+
+    play(tmp_path, story)
+
+
+def test_a_start_that_is_begun_again_and_fails_earlier_gives_back_what_it_had_made(tmp_path: Path) -> None:
+    """NET-14: it was interrupted after its port was published, and could not open its namespace the second time."""
+
+    async def story(world: World) -> None:
+        await world.create("web", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
+        world.hold("start")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(unanswered, world, "POST", "/containers/web/start")
+            await trio.testing.wait_all_tasks_blocked()
+            assert world.machine.published
+            world.refuse("open sandbox")
+            world.lives.die()
+        await world.at_rest()
+        assert (world.state("web").status, world.machine.published) == (Status.CREATED, {})
+
+    play(tmp_path, story)
+
+
+def test_a_kill_that_hears_late_of_its_success_does_not_thaw_the_next_run(tmp_path: Path) -> None:
+    """CTR-13, CTR-14: a frozen process is thawed after a kill. Here the next process was paused by a user."""
+
+    async def story(world: World) -> None:
+        await world.create("web")
+        await world.ask("POST", "/containers/web/start", status=204)
+        go_on = world.hold("signal", after=True)
+        await world.ask("POST", "/containers/web/kill", status=204)
+        await trio.sleep(1)
+        await world.ask("POST", "/containers/web/start", status=204)
+        await world.ask("POST", "/containers/web/pause", status=204)
+        go_on.set()
+        await world.at_rest()
+        assert world.state("web").status is Status.PAUSED
+
+    play(tmp_path, story)
+
+
+def test_a_volume_that_is_removed_while_its_creation_fails_leaves_no_directory(tmp_path: Path) -> None:
+    """A failed creation may have created the directory anyway."""
+
+    async def story(world: World) -> None:
+        world.refuse("create volume", times=9, after=True)
+        made = world.hold("create volume")
+        async with trio.open_nursery() as clients:
+            clients.start_soon(partial(world.ask, "POST", "/volumes/create", {"Name": "logs"}, status=500))
+            await trio.sleep(0.05)
+            await world.ask("DELETE", "/volumes/logs", status=204)
+            made.set()
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+@pytest.mark.parametrize("calls_before", [0, 1])
+def test_a_volume_that_is_removed_while_it_is_made_leaves_no_directory(tmp_path: Path, calls_before: int) -> None:
+    """Both the request and the reactor create it. The removal must win over the later one."""
+
+    async def story(world: World) -> None:
+        made = world.hold("create volume", calls_before=calls_before)
+        removed = world.hold("remove volume", after=True)
+        async with trio.open_nursery() as clients:
+            clients.start_soon(partial(world.ask, "POST", "/volumes/create", {"Name": "logs"}))
+            await trio.sleep(1)
+            clients.start_soon(partial(world.ask, "DELETE", "/volumes/logs", status=204))
+            await trio.sleep(1)
+            made.set()
+            await trio.sleep(1)
+            removed.set()
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_volume_that_is_removed_before_it_is_made_needs_no_directory_removed(tmp_path: Path) -> None:
+    """VOL-01, VOL-04: the disk may refuse to remove a directory that should not have been created."""
+
+    async def story(world: World) -> None:
+        made = world.hold("create volume")
+        async with trio.open_nursery() as clients:
+            clients.start_soon(partial(world.ask, "POST", "/volumes/create", {"Name": "logs"}, status=201))
+            await trio.sleep(1)
+            await world.ask("DELETE", "/volumes/logs", status=204)
+            world.refuse("remove volume", times=9)
+            made.set()
+        assert world.machine.volumes == {}
+        await world.at_rest()
+
+    play(tmp_path, story)
+
+
+def test_a_start_by_hand_leaves_a_restart_to_the_policy_and_a_restart_begins_anew(tmp_path: Path) -> None:
+    """As in moby, a container that waits for its restart counts as running. `docker restart` resets the policy's
+    delay."""
+
+    async def story(world: World) -> None:
+        await world.create("web", Behaviour(after_s=0.01, code=1), RestartPolicy={"Name": "on-failure"})
+        await world.ask("POST", "/containers/web/start", status=204)
+        while world.state("web").restart_delay_ms < 6400:
+            await trio.sleep(0.05)
+        before = world.state("web")
+        assert before.status is Status.RESTARTING
+        await world.ask("POST", "/containers/web/start", status=304)
+        assert world.state("web") == before
+        await trio.sleep(6.5)
+        assert world.state("web").restart_count == before.restart_count + 1
+        await world.ask("POST", "/containers/web/restart", status=204)
+        await trio.sleep(0.05)
+        assert (world.state("web").restart_count, world.state("web").restart_delay_ms) == (1, 100)
+        await world.ask("DELETE", "/containers/web?force=1", status=204)
+
+    play(tmp_path, story)
+
+
+def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp_path: Path) -> None:
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nRUN {json.dumps(Behaviour(after_s=0.01).words)}\n".encode()})
+    wish = ArchiveBuild(options={"filename": "Dockerfile", "no-cache": ""})
+
+    async def story(world: World) -> None:
+        await world.ask("GET", "/networks", status=200)
+        assert world.lives.engine is not None
+        builds = await world.lives.engine._reactors.builds.service()
+        assert (
+            await cancel_everywhere(lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.at_rest) > 8
+        )
+
+    play(tmp_path, story)
+
+
+def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again(tmp_path: Path) -> None:
+    words = json.dumps(Behaviour(after_s=10).words)
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {words}\n".encode(), "f": b"text"})
+
+    async def die_in_the_process(world: World) -> None:
+        await trio.sleep(5)
+        world.lives.die()
+
+    async def story(world: World) -> None:
+        await world.ask("POST", "/build?t=built", context, status=200)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(die_in_the_process, world)
+            with pytest.raises(Cut):
+                await world.ask("POST", "/build?t=built&nocache=1", context)
+        await world.at_rest()
+
+    play(tmp_path, story)

@@ -1,0 +1,30 @@
+"""`docker buildx`, as a plugin of an engine's CLI."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine import Engine
+from tests.support.servers.registry import find_plugins
+
+PLUGINS = Path(__file__).parents[3] / ".tools" / "usr" / "libexec" / "docker" / "cli-plugins"
+
+
+def install_buildx(engine: Engine) -> None:
+    """Install the plugins for the engine's CLI; skips the test if there is no buildx."""
+    plugins = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
+    plugins.mkdir(exist_ok=True)
+    for name, path in find_plugins().items():
+        if not (plugins / name).exists():
+            (plugins / name).symlink_to(path)
+    if engine.cli("buildx", "version", check=False).returncode:
+        pytest.skip("no docker buildx: run scripts/fetch-tools.sh")
+
+
+def bake(engine: Engine, folder: Path, *targets: str) -> None:
+    """Build targets of bake.json in `folder`, and from there: newer versions of buildx refuse to read elsewhere."""
+    with contextlib.chdir(folder):
+        engine.cli("buildx", "bake", "-f", "bake.json", *targets)

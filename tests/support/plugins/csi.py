@@ -1,0 +1,117 @@
+"""The program of a CSI plugin whose volumes are folders of a shared one. It refuses calls in the wrong order."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import stat
+from pathlib import Path
+
+import trio
+
+from engine.drivers.linux.storage import kernel
+from engine.rpc import grpc
+from engine.rpc.http2 import Connection
+from engine.rpc.messages import decode, encode
+from engine.rpc.proto import csi_pb2 as pb
+
+PASSWORD = "open-sesame"
+
+
+def expect(holds: object, words: str, code: int = grpc.PRECONDITION) -> None:
+    if not holds:
+        raise grpc.Status(code, words)
+
+
+class FolderPlugin:
+    """root: precedes the paths in requests. `<volume>@<node>` in the store says that a volume is attached."""
+
+    def __init__(self, store: Path, node: str, root: str = "") -> None:
+        self._store, self._node, self._root = store, node, root
+        able = pb.Capabilities(capabilities=[pb.Capability(kind=pb.CapabilityType(type=number)) for number in (1, 2)])
+        self.methods = {
+            "Identity/GetPluginCapabilities": (pb.Empty, lambda _: able),
+            "Controller/ControllerGetCapabilities": (pb.Empty, lambda _: able),
+            "Controller/CreateVolume": (pb.CreateVolume, self._create),
+            "Controller/DeleteVolume": (pb.DeleteVolume, self._delete),
+            "Controller/ControllerPublishVolume": (pb.ControllerPublishVolume, self._attach),
+            "Controller/ControllerUnpublishVolume": (pb.ControllerUnpublishVolume, self._detach),
+            "Node/NodeGetCapabilities": (pb.Empty, lambda _: able),
+            "Node/NodeGetInfo": (
+                pb.Empty,
+                lambda _: pb.NodeInfo(node_id=node, topology=pb.Topology(segments={"zone": node})),
+            ),
+            "Node/NodeStageVolume": (pb.NodeStageVolume, self._stage),
+            "Node/NodePublishVolume": (pb.NodePublishVolume, self._publish),
+            "Node/NodeUnpublishVolume": (pb.VolumeAtPath, self._unpublish),
+            "Node/NodeUnstageVolume": (pb.VolumeAtPath, lambda asked: Path(root + asked.path, "on").unlink(True)),
+        }
+
+    async def serve(self, path: str, task_status: trio.TaskStatus = trio.TASK_STATUS_IGNORED) -> None:
+        handle = grpc.server(
+            {f"/csi.v1.{name}": self._answer for name in self.methods},
+            lambda error: grpc.Status(grpc.INTERNAL, repr(error)),
+        )
+        listener = trio.socket.socket(trio.socket.AF_UNIX)
+        await listener.bind(path)
+        listener.listen()
+        await trio.serve_listeners(
+            lambda stream: Connection(stream, handle).run(), [trio.SocketListener(listener)], task_status=task_status
+        )
+
+    async def _answer(self, call: grpc.Call) -> bytes:
+        kind, method = self.methods[call.method.removeprefix("/csi.v1.")]
+        asked = decode(await call.messages.one(), kind)
+        if hasattr(asked, "secrets"):
+            expect(
+                dict(asked.secrets) == {"password": PASSWORD.encode()}, f"wrong: {asked.secrets}", grpc.UNAUTHENTICATED
+            )
+        answer = method(asked) or b""
+        return answer if isinstance(answer, bytes) else encode(answer)
+
+    def _create(self, asked: pb.CreateVolume) -> pb.Created:
+        expect(not asked.parameters, "unknown parameter", grpc.INVALID)
+        (self._store / asked.name).mkdir(exist_ok=True)
+        volume = pb.Volume(
+            capacity_bytes=asked.capacity.required_bytes, volume_id=asked.name, topology=asked.topology.requisite
+        )
+        return pb.Created(volume=volume)
+
+    def _delete(self, asked: pb.DeleteVolume) -> None:
+        expect(not any(self._store.glob(f"{asked.volume_id}@*")), "still attached")
+        shutil.rmtree(self._store / asked.volume_id, ignore_errors=True)
+
+    def _attach(self, asked: pb.ControllerPublishVolume) -> pb.Published:
+        mark = self._store / f"{asked.volume_id}@{asked.node_id}"
+        expect(set(self._store.glob(f"{asked.volume_id}@*")) <= {mark}, "attached to another node")
+        mark.touch()
+        return pb.Published(publish_context={"mark": mark.name})
+
+    def _detach(self, asked: pb.ControllerUnpublishVolume) -> None:
+        (self._store / f"{asked.volume_id}@{asked.node_id}").unlink(missing_ok=True)
+
+    def _stage(self, asked: pb.NodeStageVolume) -> None:
+        expect(dict(asked.publish_context) == {"mark": f"{asked.volume_id}@{self._node}"}, "not attached")
+        Path(self._root + asked.staging_path, "on").touch()
+
+    def _publish(self, asked: pb.NodePublishVolume) -> None:
+        expect(Path(self._root + asked.staging_path, "on").exists(), "not staged")
+        source, target = self._store / asked.volume_id, Path(self._root + asked.target_path)
+        if not target.exists():
+            if not asked.capability.HasField("block"):
+                target.mkdir()
+            else:
+                os.mknod(source := target, stat.S_IFBLK | 0o600, os.makedev(7, 0))
+            kernel.mount(str(source), str(target), "", kernel.MS_BIND)
+
+    def _unpublish(self, asked: pb.VolumeAtPath) -> None:
+        target = Path(self._root + asked.path)
+        expect(target.exists(), "not published", grpc.NOT_FOUND)
+        kernel.umount(str(target), 0)
+        (target.rmdir if target.is_dir() else target.unlink)()
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    trio.run(FolderPlugin(Path("/store"), os.environ["NODE"]).serve, "/run/docker/plugins/csi.sock")

@@ -1,0 +1,1 @@
+"""Servers that the engine talks to."""

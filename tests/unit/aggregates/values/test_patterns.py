@@ -1,0 +1,31 @@
+"""Regular expressions of users: Go's syntax, in time that is linear in the length of the text."""
+
+from __future__ import annotations
+
+import pytest
+
+from engine.gocompat.regexp_limits import compiled
+
+HOPELESS = ("^(a|a)*$", "^(a+)+$", "^" + "a*" * 60 + "b")
+"""An engine with backtracking would try 2^4000 ways."""
+
+
+def test_no_pattern_takes_for_ever() -> None:
+    """CTR-01: a filter `name=` cannot block the engine."""
+    for pattern in HOPELESS:
+        assert compiled(pattern).search("a" * 4000 + "!") is None
+
+
+@pytest.mark.parametrize(
+    ("pattern", "text", "found"),
+    [("^/?web", "web1", True), ("(?i)WEB", "a-web", True), ("b$", "abc", False), ("[^a-c]", "ab", False)],
+)
+def test_what_matches_is_found_anywhere(pattern: str, text: str, found: bool) -> None:
+    assert (compiled(pattern).search(text) is not None) == found
+
+
+@pytest.mark.parametrize("pattern", ["(", "[", "a{1001}", r"\1", "(?=a)", "*", "x{1000}" * 99 + "{1000}", "\ud800"])
+def test_what_go_refuses_is_refused(pattern: str) -> None:
+    """Go's rules apply, even if Python accepts the pattern."""
+    with pytest.raises(ValueError):
+        compiled(pattern)

@@ -1,0 +1,58 @@
+"""Small values in a request that stand for much work are refused, or handled in little time."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+from engine.aggregates.container import rules
+from engine.aggregates.values.container import cpusets
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.logging.services import multiline_pattern
+from engine.aggregates.values.network.ports import exposed_ports
+from engine.api.http.json_bodies import ENTRIES_MAX, decode_json
+from engine.errors import Rejected
+from engine.planning.network import ipam
+from engine.planning.network.requests import IPAMConfigBody
+
+WORK = {
+    "overlapping ports": lambda: exposed_ports(f"{first}-65535/tcp" for first in range(1, 200)),
+    "overlapping CPUs": lambda: cpusets.numbers("0-8192," * 5000 + "0"),
+    "a long format of dates": lambda: multiline_pattern({"awslogs-datetime-format": "%Y" * 200_000}),
+}
+
+
+@pytest.mark.parametrize("work", WORK.values(), ids=WORK)
+def test_it_takes_little_time(work: Callable[[], object]) -> None:
+    began = time.thread_time()
+    with suppress(ValueError):
+        work()
+    assert time.thread_time() - began < 0.5
+
+
+def test_overlapping_ranges_are_merged() -> None:
+    assert exposed_ports(["2-3", "1-4/tcp", "3/udp", "4"]) == ("1/tcp", "2/tcp", "3/tcp", "3/udp", "4/tcp")
+    assert cpusets.numbers("5,0-2,1-3") == {0, 1, 2, 3, 5}
+
+
+def test_lists_have_a_limit_except_arguments() -> None:
+    entries = ["a=b"] * (ENTRIES_MAX + 1)
+    with pytest.raises(Rejected, match="Env has more than"):
+        decode_json(json.dumps({"Env": entries}).encode(), ContainerConfig)
+    assert decode_json(json.dumps({"Cmd": entries}).encode(), ContainerConfig).cmd == tuple(entries)
+
+
+def test_the_volumes_of_an_image_count_as_mounts() -> None:
+    config = ContainerConfig(volumes={f"/{number}": {} for number in range(rules.MOUNTS_MAX)})
+    with pytest.raises(Rejected, match="at most 2048 mounts"):
+        rules.check(config, HostConfig(binds=("/a:/a",)), rules.RuleFacts(cpus=frozenset({0})))
+
+
+def test_subnets_which_are_compared_in_pairs_have_a_limit() -> None:
+    subnets = [IPAMConfigBody(subnet=f"10.0.{number}.0/24") for number in range(ipam.POOLS_MAX + 1)]
+    with pytest.raises(Rejected, match="at most 128 subnets"):
+        ipam.validate(subnets, enable_ipv4=True, enable_ipv6=False)

@@ -1,0 +1,23 @@
+"""What an engine that has not built anything has of the builder."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+from engine.config.daemon import DaemonConfig
+from tests.unit.api.harness import served
+
+
+async def test_ping_names_the_classic_builder_if_buildkit_is_off() -> None:
+    """BLD-19."""
+    async with served(config=DaemonConfig(features={"buildkit": False})) as engine:
+        assert (await engine.ask("GET", "/_ping"))[1]["builder-version"] == "1"
+
+
+def test_an_engine_starts_without_the_builder() -> None:
+    program = "import sys, engine.bootstrap, engine.daemon.engine; print(*sys.modules)"
+    modules = subprocess.run((sys.executable, "-c", program), capture_output=True, text=True, check=True).stdout.split()
+    own = {name.rpartition(".")[2] for name in modules if name.startswith("engine.reactors.build.")}
+    assert own == {"standby", "processes"}
+    assert not {"engine.dockerfile.frontend", "engine.rpc.proto.buildkit_pb2"} & set(modules)

@@ -1,0 +1,90 @@
+"""Whatever a cache, a frontend or a client sends is read, or refused in words."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import suppress
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.builder.documents.cache_format import FIELD, parse_cache
+from engine.builder.documents.frontend_results import BASE_CONFIG, CONFIG, EPOCH, PLATFORMS, images_of
+from engine.builder.documents.outputs import Exporter, attestations_of, cache_output_of, output_of
+from engine.builder.documents.redaction import without_arguments, without_values
+from engine.builder.exporters.image_document import with_layers
+from engine.errors import Rejected
+from engine.llb.graph import Graph
+from engine.llb.operations import Platform, Source
+from engine.llb.source_policy import CONVERT, DENY, MATCHES, REGEX, Constraint, PolicyRule, Selector, checked
+from engine.rpc.proto import buildkit_pb2 as pb
+
+NAMES = st.sampled_from(f"{FIELD} key layers made_at rootfs diff_ids Platforms ID Platform os history created".split())
+VALUES = st.recursive(
+    st.none() | st.integers() | st.text(max_size=4),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES, inner, max_size=3),
+    max_leaves=6,
+)
+DOCUMENTS = st.binary(max_size=9) | st.dictionaries(NAMES, VALUES, max_size=3).map(lambda one: json.dumps(one).encode())
+ATTRIBUTES = st.sampled_from("name push mode compression-level source-date-epoch annotation-x.y attest:sbom".split())
+PATTERNS = st.text("ab*$1{}(\\", max_size=6)
+
+
+@given(DOCUMENTS)
+def test_any_cache(body: bytes) -> None:
+    with suppress(Rejected):
+        parse_cache(body)
+
+
+@given(st.dictionaries(st.sampled_from((CONFIG, BASE_CONFIG, EPOCH, PLATFORMS)), DOCUMENTS))
+def test_any_result_of_a_frontend(metadata: dict[str, bytes]) -> None:
+    with suppress(Rejected):
+        for image in images_of(pb.Result(metadata=metadata), lambda _: Graph(), Platform(os="linux")):
+            with_layers(image.config, (), 1, image.base_config)
+
+
+@given(st.dictionaries(ATTRIBUTES, st.text(max_size=12), max_size=2))
+def test_any_attributes(attributes: dict[str, str]) -> None:
+    with suppress(Rejected):
+        attestations_of(attributes)
+        output_of(exporter := Exporter(type="image", attributes=attributes), 0)
+        cache_output_of(exporter)
+
+
+@given(st.integers(0, 3), st.integers(0, 3), PATTERNS, PATTERNS, PATTERNS)
+def test_any_policy(action: int, kind: int, pattern: str, update: str, source: str) -> None:
+    rule = PolicyRule(action=action, selector=Selector(identifier=pattern, kind=kind), update=Source(identifier=update))
+    with suppress(Rejected):
+        checked(Source(identifier=source), (rule,))
+
+
+def test_a_policy_may_use_regular_expressions() -> None:
+    insecure = Constraint(key="git.fullurl", value="^http:", condition=MATCHES)
+    rules = (
+        PolicyRule(
+            action=CONVERT, selector=Selector(identifier="//hub/([a-z]+):", kind=REGEX), update=Source("//own/$1:")
+        ),
+        PolicyRule(action=DENY, selector=Selector(identifier="git://*", constraints=(insecure,))),
+    )
+    assert checked(Source("docker-image://hub/web:1"), rules) == Source("docker-image://own/web:1")
+    assert checked(Source("git://a", {"git.fullurl": "https://a"}), rules)
+    with pytest.raises(Rejected, match="denied by policy"):
+        checked(Source("git://a", {"git.fullurl": "http://a"}), rules)
+
+
+def test_the_log_gets_no_secret_of_the_options() -> None:
+    options = {"build-arg:A": "swordfish", "context": "https://me:swordfish@host/a.git", "cache-imports": "swordfish"}
+    assert "swordfish" not in str(without_values(options))
+    assert without_arguments("RUN get swordfish http://token@host", options) == "RUN get $A http://xxxxx@host"
+
+
+def test_thousands_of_arguments_are_hidden_in_little_time() -> None:
+    options = {f"build-arg:A{number}": f"value-{number:05}" for number in range(3000)}
+    options["build-arg:LONG"] = "value-00001 value-00002"
+    began = time.thread_time()
+    hidden = without_arguments(" ".join(options.values()), options)
+    assert time.thread_time() - began < 1
+    assert hidden.startswith("$A0 $LONG $A3 $A4 ")
+    assert "value" not in hidden

@@ -1,0 +1,91 @@
+"""The solver of builds: a step that is cancelled or fails in an unexpected way affects nobody else."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from engine.builder.results import Result
+from engine.builder.solver.solver import Failed, Solver
+
+STEP: Any = SimpleNamespace(key="k" * 20, run="")
+TASK: Any = SimpleNamespace(inputs=(), instead=None)
+VERTEX: Any = SimpleNamespace(digest="sha256:" + "1" * 64, inputs=(), operation=None)
+CONTEXT: Any = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0))
+
+
+def build(build_id: str) -> Any:
+    progress = SimpleNamespace(show=lambda *_: None)
+    return SimpleNamespace(
+        build_id=build_id, parts=set(), progress=progress, vertices={}, cleared=set(), found=[], changed=[]
+    )
+
+
+def solver(nursery: trio.Nursery) -> Any:
+    nothing: Any = None
+    return Solver(CONTEXT, nothing, nothing, nothing, nothing, nursery, 2)
+
+
+async def test_a_build_that_is_repeated_right_after_its_cancellation_works(autojump_clock: MockClock) -> None:
+    async def perform(run: Any, build: Any, *_: Any) -> Result:
+        try:
+            await trio.sleep(100 * (build.build_id == "first"))
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(0.3)  # the process is killed, and its files are deleted.
+        return Result(outputs=())
+
+    async with trio.open_nursery() as nursery:
+        tried = solver(nursery)
+        tried._execute_step = perform
+        with trio.move_on_after(0.1):
+            await tried._join_run(build("first"), VERTEX, STEP, TASK)
+        assert await tried._join_run(build("second"), VERTEX, STEP, TASK) == Result(outputs=())
+
+
+async def test_an_unexpected_error_ends_each_request_for_the_step(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    async def solved(*_: Any) -> Result:
+        raise OSError("out of the blue")
+
+    graph: Any = SimpleNamespace(
+        result=SimpleNamespace(digest=VERTEX.digest, index=0),
+        vertices={VERTEX.digest: VERTEX},
+        name=lambda _: "RUN",
+    )
+    monkeypatch.setattr("engine.builder.solver.solver.cleared_caches", lambda _: set())
+    async with trio.open_nursery() as nursery:
+        tried, wanted = solver(nursery), build("one")
+        tried._source_or_step = solved
+        for _ in range(2):
+            with trio.fail_after(1), pytest.raises(Failed, match="out of the blue"):
+                await tried.solve(wanted, graph)
+
+
+@pytest.mark.parametrize(("inputs", "starters"), [((), ["first"]), ((("other context",),), ["first", "second"])])
+async def test_a_shared_step_outlives_its_starter_only_with_its_inputs(
+    autojump_clock: MockClock, inputs: Any, starters: list[str]
+) -> None:
+    started = []
+
+    async def perform(run: Any, build: Any, *_: Any) -> Result:
+        started.append(build.build_id)
+        await trio.sleep(10)
+        return Result(outputs=())
+
+    async def leave_early() -> None:
+        with trio.move_on_after(2):
+            await tried._join_run(build("first"), VERTEX, STEP, TASK)
+
+    async with trio.open_nursery() as nursery:
+        tried = solver(nursery)
+        tried._execute_step = perform
+        nursery.start_soon(leave_early)
+        await trio.sleep(1)
+        await tried._join_run(build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, instead=None))
+    assert started == starters

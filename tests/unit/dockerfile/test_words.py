@@ -1,0 +1,98 @@
+"""Words with shell syntax. The cases were taken from BuildKit's shell package."""
+
+from __future__ import annotations
+
+import pytest
+
+from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.shell_words import LENGTH_MAX, Rules, expand
+
+ENVIRONMENT = {"a": "one", "empty": "", "path": "/usr/lib/libc.so.6", "é": "accent", "stars": "a*b*c", "two": "x  y"}
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("plain", "plain"),
+        ("$a$empty-${a}", "one-one"),
+        ("$none|${none}", "|"),
+        ("$é ${é}", "accent accent"),
+        ("'$a' \"$a\" \\$a", "$a one $a"),
+        ("'a\\b' \"a\\b\" a\\b", "a\\b a\\b ab"),
+        ('"a\\"b" "\\\\"', 'a"b \\'),
+        ("$ $$ $1 $@x", "$   x"),
+        ("${none:-d} ${none-d} ${empty:-d} ${empty-d} ${a:-d}", "d d d  one"),
+        ("${a:+s} ${a+s} ${empty:+s} ${empty+s} ${none+s}", "s s  s "),
+        ("${a:?no} ${a?no} ${empty?no}", "one one "),
+        ("${none:-${empty:-$a}}", "one"),
+        ("${path#*/} ${path##*/}", "usr/lib/libc.so.6 libc.so.6"),
+        ("${path%.*} ${path%%.*}", "/usr/lib/libc.so /usr/lib/libc"),
+        ("${path/lib/LIB} ${path//lib/L}", "/usr/LIB/libc.so.6 /usr/L/Lc.so.6"),
+        ("${path/\\/usr/} ${path//?i/-}", "/lib/libc.so.6 /usr/-b/-bc.so.6"),
+        ("${stars#a\\*} ${stars%\\*?}", "b*c a*b"),
+        ("${a#x} ${none#x}|", "one |"),
+        ("a\\", "a"),
+    ],
+)
+def test_variables_quotes_and_escapes(text: str, expected: str) -> None:
+    """BLD-05: all operators."""
+    assert expand(text, ENVIRONMENT).text == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("a  b\tc", ("a", "b", "c")),
+        ("'a  b' \"$two\" $two", ("a  b", "x  y", "x", "y")),
+        ("8${empty:-0}80 x", ("8080", "x")),
+        ("'' \"\"", ()),
+    ],
+)
+def test_words_are_split_after_variables(text: str, expected: tuple[str, ...]) -> None:
+    assert expand(text, ENVIRONMENT).words == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("'a", "unexpected end of statement while looking for matching single-quote"),
+        ('"a', "unexpected end of statement while looking for matching double-quote"),
+        ("${a", "unsupported modifier (\ufffd) in substitution"),
+        ("${a:-b", "syntax error: missing '}'"),
+        ("${}", "syntax error: bad substitution"),
+        ("${a:#b}", "unsupported modifier (:#) in substitution"),
+        ("${a/b}", "syntax error: missing '/' in ${}"),
+        ("${none?}", "none: is not allowed to be unset"),
+        ("${empty:?}", "empty: is not allowed to be empty"),
+        ("${none:?say it}", "none: say it"),
+        ("${a#\\x}", "invalid pattern (\\x) in substitution: invalid escape '\\x'"),
+    ],
+)
+def test_faults_are_in_buildkits_words(text: str, words: str) -> None:
+    with pytest.raises(Fault) as raised:
+        expand(text, ENVIRONMENT)
+    assert raised.value.message.partition('": ')[2] == words
+
+
+def test_what_was_asked_for_is_told() -> None:
+    found = expand("$a ${none:-$b}", ENVIRONMENT)
+    assert (found.matched, found.unmatched) == (("a",), ("b", "none"))
+
+
+def test_rules() -> None:
+    assert expand("`$a \\$a", ENVIRONMENT, Rules(escape="`")).text == "$a \\one"
+    assert expand("'$a' \"$a\" $none ${none:-x}", ENVIRONMENT, Rules(raw_quotes=True, keep_unset=True)).text == (
+        "'$a' \"one\" $none ${none:-x}"
+    )
+    assert expand("'$a'", ENVIRONMENT, Rules(no_quotes=True)).text == "'one'"
+
+
+def test_a_small_text_cannot_make_a_large_one() -> None:
+    big = {"a": "x" * (LENGTH_MAX // 2)}
+    with pytest.raises(Fault, match="longer than"):
+        expand("$a$a$a", big)
+    with pytest.raises(Fault, match="longer than"):
+        expand("${a//x/" + "y" * 10_000 + "}", big)
+    with pytest.raises(Fault, match="more than 64 nested substitutions"):
+        expand("${a+" * 20_000, big)
+    assert len(expand("${a//*x*x*x*x*x*x*x*z/y}", big).text) == LENGTH_MAX // 2

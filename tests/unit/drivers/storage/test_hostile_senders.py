@@ -1,0 +1,156 @@
+"""BuildKit's file protocol with a hostile client: only its own transfer fails, and no file of the host changes."""
+
+from __future__ import annotations
+
+import os
+import random
+import stat
+from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
+
+import pytest
+import trio
+
+from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
+from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.storage.tree import packets
+from engine.drivers.linux.storage.tree.packets import Entry
+from engine.errors import PortError
+
+pytestmark = pytest.mark.root
+PART, NEXT = "a" * 64, "b" * 64
+
+
+class Sender:
+    """A client that sends the given messages and reads the requests."""
+
+    def __init__(self, messages: Iterable[bytes]) -> None:
+        self._messages = list(messages)
+
+    async def receive(self) -> bytes:
+        await trio.lowlevel.checkpoint()
+        return self._messages.pop(0) if self._messages else b""
+
+    async def send(self, data: bytes) -> None:
+        await trio.lowlevel.checkpoint()
+
+
+@pytest.fixture
+async def trees(tmp_path: Path) -> AsyncIterator[LinuxBuildTrees]:
+    storage = LinuxStorage(str(tmp_path / "data"))
+    yield storage.build_trees
+
+
+def entry(path: str, mode: int = stat.S_IFREG | 0o644, link: str = "", **fields: object) -> bytes:
+    found = Entry()
+    found.path, found.mode, found.link = os.fsencode(path), mode, os.fsencode(link)
+    for name, value in fields.items():
+        setattr(found, name, value)
+    return packets.framed(packets.STAT, entry=packets.encoded(found))
+
+
+def context(*stats: bytes, files: int = 1) -> list[bytes]:
+    """A complete transfer: entries, then the contents of the first files."""
+    contents = [packets.framed(packets.DATA, number, data) for number in range(files) for data in (b"text", b"")]
+    return [*stats, packets.framed(packets.STAT), *contents, packets.framed(packets.END)]
+
+
+LINK, FOLDER = stat.S_IFLNK | 0o777, stat.S_IFDIR | 0o755
+
+
+async def test_no_name_leads_out_of_the_context(trees: LinuxBuildTrees, tmp_path: Path) -> None:
+    """BLD-04: with `..`, absolute paths, links that were sent before, or a hard link to a file outside."""
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    (outside / "victim").write_text("mine")
+    hostile = (
+        [entry("../outside/new")],
+        [entry(f"{outside}/new/../../outside/new")],
+        [entry("a/../../outside/new")],
+        [entry("out", LINK, str(outside)), entry("out/new")],
+        [entry("out", LINK, str(outside)), entry("out/victim")],
+        [entry("stolen", link=f"../../../../{outside}/victim")],
+        [entry("out", LINK, str(outside)), entry("stolen", link="out/victim")],
+        [entry("a\0b")],
+        [entry("")],
+    )
+    for number, stats in enumerate(hostile):
+        part = f"{number:064x}"
+        with pytest.raises(PortError):
+            await trees.synchronize(part, None, Sender(context(*stats, files=2)))
+        assert not await trees.has((part,)), stats
+    assert [path.name for path in outside.iterdir()] == ["victim"]
+    assert ((outside / "victim").read_text(), (outside / "victim").stat().st_nlink) == ("mine", 1)
+
+
+async def test_a_sender_can_not_say_what_a_files_digest_is(trees: LinuxBuildTrees) -> None:
+    """BLD-07: a wrong digest would put other contents into the keys of steps."""
+    from engine.llb.keys import Selection
+
+    forged = {b"trusted.ishmael.sha256": b"x" * 32, b"user.note": b"kept"}
+    await trees.synchronize(PART, None, Sender(context(entry("f", size=4, xattrs=forged))))
+    await trees.synchronize(NEXT, None, Sender(context(entry("f", size=4, xattrs={b"user.note": b"kept"}))))
+    digests = [await trees.digests((part,), [Selection(path="/f")]) for part in (PART, NEXT)]
+    assert digests[0] == digests[1]
+
+
+async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tmp_path: Path) -> None:
+    """BLD-08: with changed bytes, and packets that are lost, duplicated or out of order."""
+    chance = random.Random(22)
+    whole = context(entry("f", size=4), entry("d", FOLDER), entry("d/g", size=4), entry("l", LINK, "f"), files=4)
+    for number in range(60):
+        sent = [bytearray(message) for message in whole]
+        for _ in range(chance.randint(1, 3)):
+            place = chance.randrange(len(sent))
+            match chance.randrange(4):
+                case 0:
+                    sent[place][chance.randrange(len(sent[place]))] = chance.randrange(256)
+                case 1:
+                    del sent[place]
+                case 2:
+                    sent.insert(place, sent[chance.randrange(len(sent))])
+                case _:
+                    chance.shuffle(sent)
+            sent = sent or [bytearray(b"\0")]
+        part = f"{number:064x}"
+        with trio.fail_after(20):
+            try:
+                await trees.synchronize(part, None, Sender(map(bytes, sent)))
+            except PortError:
+                assert not await trees.has((part,))
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["data"]
+
+
+async def test_a_second_name_may_come_before_the_contents(trees: LinuxBuildTrees) -> None:
+    await trees.synchronize(PART, None, Sender(context(entry("a"), entry("b", link="a"))))
+    assert await trees.read((PART,), ["b"]) == {"b": b"text"}
+
+
+async def test_only_the_same_list_is_an_unchanged_context(trees: LinuxBuildTrees) -> None:
+    """BLD-07: however it is cut into pieces."""
+    first, second = entry("a", size=4), entry("b", size=4)
+    await trees.synchronize(PART, None, Sender(context(first, second, files=2)))
+    for entries in ((first, second), (first,)):
+        pieces = [bytes([byte]) for byte in b"".join(context(*entries, files=0))]
+        received = await trees.synchronize(NEXT, PART, Sender(pieces))
+        assert received.is_new == (second not in entries)
+    assert await trees.read((NEXT,), ["a", "b"]) == {"a": b"text"}
+
+
+def test_data_packets_are_read_as_they_were_written() -> None:
+    edges = (0, 1, 127, 128, (1 << 14) - 1, 1 << 14, (1 << 21) - 1, 1 << 21)
+    for number in edges:
+        for size in edges:
+            (packet,) = packets.packets([packets.framed(packets.DATA, number, b'"' * size)])
+            assert (packet.kind, packet.number, packet.data) == (packets.DATA, number, b'"' * size)
+
+
+async def test_a_link_in_the_previous_transfer_is_not_followed(trees: LinuxBuildTrees) -> None:
+    """`link/f` has the attributes of `d/f`, but is a new file."""
+    common = (entry("d", FOLDER), entry("d/f", size=4))
+    first = [*common, entry("link", LINK, "d"), packets.framed(packets.STAT)]
+    second = [*common, entry("link", FOLDER), entry("link/f", size=4), packets.framed(packets.STAT)]
+    for part, previous, stats, number, text in ((PART, None, first, 1, b"old!"), (NEXT, PART, second, 3, b"new!")):
+        contents = [packets.framed(packets.DATA, number, data) for data in (text, b"")]
+        await trees.synchronize(part, previous, Sender([*stats, *contents, packets.framed(packets.END)]))
+    assert await trees.read((NEXT,), ["d/f", "link/f"]) == {"d/f": b"old!", "link/f": b"new!"}

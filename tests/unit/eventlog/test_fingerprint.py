@@ -1,0 +1,46 @@
+"""Derived state is used only with the code that computed it; other code does not matter."""
+
+from __future__ import annotations
+
+import pytest
+
+from engine.aggregates.catalog import ALL_DECIDERS
+from engine.eventlog.derived.fingerprint import files_of
+from engine.projections.containers import Containers
+from engine.projections.events.feed import EventsFeed
+from engine.projections.images import Images
+from engine.projections.networks import Networks
+from engine.projections.volumes import Volumes
+from tests.architecture.imports import imports, modules
+
+FOLDS = [*ALL_DECIDERS, Containers, Images, Networks, Volumes, EventsFeed]
+BY_NAME = {decider.name: decider for decider in ALL_DECIDERS}
+
+
+def names(fold: object) -> set[str]:
+    return {str(file).rpartition("/engine/")[2] for file in files_of(fold)}  # type: ignore[arg-type]
+
+
+def test_a_changed_aggregate_costs_nothing_of_another() -> None:
+    assert "image/image.py" in names(BY_NAME["image"])
+    assert "image/image.py" not in names(BY_NAME["container"]) | names(BY_NAME["network"]) | names(Networks)
+
+
+def test_rules_that_only_decide_do_not_change_states() -> None:
+    assert {"aggregates/container/state.py", "values/container/config.py"} <= names(BY_NAME["container"])
+    assert "aggregates/container/decide.py" not in names(BY_NAME["container"])
+
+
+def test_a_changed_upcaster_costs_everything() -> None:
+    assert all({"eventlog/codec.py", "eventlog/upcasters.py"} <= names(fold) for fold in FOLDS)
+
+
+@pytest.mark.parametrize("fold", FOLDS, ids=lambda fold: getattr(fold, "name", "") or fold.__name__)
+def test_everything_that_folding_code_imports_counts(fold: object) -> None:
+    known = modules()
+    files = files_of(fold)  # type: ignore[arg-type]
+    for module, path in known.items():
+        if path in files:
+            for imported in imports()[module]:
+                if imported.startswith(("engine.aggregates", "engine.projections")) and imported in known:
+                    assert known[imported] in files, f"{module} imports {imported}"

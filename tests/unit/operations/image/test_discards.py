@@ -1,0 +1,45 @@
+"""Discarding unused content: the order of recording and deleting."""
+
+from __future__ import annotations
+
+import types
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.values.ids import Digest
+from engine.drivers.linux.storage.store import LinuxStorage
+from engine.errors import Fault, PortError
+from engine.operations.image.content.discards import Discards
+from tests.unit.operations.image.test_pull import once
+
+pytestmark = pytest.mark.root
+
+
+class FullLog:
+    """Accepts nothing until there is space, which means as long as a blob exists."""
+
+    def __init__(self, blob: Path) -> None:
+        self._blob = blob
+        self.told: list[str] = []
+
+    async def report(self, reactor: str, correlation: str, decision: Any) -> None:
+        await trio.lowlevel.checkpoint()
+        if self._blob.exists():
+            raise PortError("append", "disk is full", fault=Fault.DISK_FULL)
+        self.told.append(decision.why)
+
+
+async def test_on_a_full_disk_the_space_comes_before_the_telling(tmp_path: Path) -> None:
+    """IMG-26."""
+    storage = LinuxStorage(str(tmp_path))
+    blob = await storage.blobs.ingest(once(b"of no use"))
+    log = FullLog(Path(storage.blobs.path(blob.digest)))
+    reactor_context: Any = types.SimpleNamespace(report=log.report, ports=storage)
+    discards = Discards(reactor_context)
+    nothing = Digest("sha256:" + "ab" * 32)
+    assert await discards.discard("tried", (blob.digest, nothing)) == 2
+    assert not await storage.blobs.has(blob.digest)
+    assert log.told == ["tried"]

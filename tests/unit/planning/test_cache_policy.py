@@ -1,0 +1,70 @@
+"""What a prune removes, and what the build cache may keep."""
+
+from __future__ import annotations
+
+import pytest
+
+from engine.drivers.interfaces.build_trees import Disk
+from engine.errors import Rejected
+from engine.planning.builder.cache_policy import CACHE_MOUNT, HOUR_NS, LOCAL, Prune, Record, chosen, default_policy
+
+NOW = 1_000 * HOUR_NS
+DISK = Disk(total=100 << 30, free=50 << 30)
+OLD = Record(id="old", used_at=NOW - 100 * HOUR_NS, created_at=1, size=10)
+NEW = Record(id="new", used_at=NOW - HOUR_NS, created_at=2, size=20, parents=("old",))
+SHARED = Record(id="shared", used_at=NOW - 200 * HOUR_NS, size=30, shared=True)
+BUSY = Record(id="busy", used_at=NOW - 300 * HOUR_NS, size=40, in_use=True)
+MOUNT = Record(id="mount", kind=CACHE_MOUNT, used_at=NOW - 50 * HOUR_NS, size=50)
+EVERYTHING = (OLD, NEW, SHARED, BUSY, MOUNT)
+
+
+def ids(prune: Prune) -> list[str]:
+    return [record.id for record in chosen(EVERYTHING, prune, DISK, NOW)]
+
+
+def test_a_plain_prune_spares_what_images_share_and_builds_use() -> None:
+    assert ids(Prune()) == ["old", "mount", "new"]
+    assert ids(Prune(all=True)) == ["shared", "old", "mount", "new"]
+
+
+def test_age_and_filters_narrow_it() -> None:
+    assert ids(Prune(unused_ns=60 * HOUR_NS)) == ["old"]
+    assert ids(Prune(filters=("type==exec.cachemount",))) == ["mount"]
+    assert ids(Prune(filters=("type==regular,id~=ol",))) == ["old"]
+    assert ids(Prune(filters=("id==old", "id==new"))) == ["old", "new"]
+    assert ids(Prune(filters=("parents==old",))) == ["new"]
+    for wrong in ("nonsense==1", "id~=(", "=="):
+        with pytest.raises(Rejected):
+            ids(Prune(filters=(wrong,)))
+
+
+@pytest.mark.parametrize(
+    "filters",
+    [200 * ("id~=a+",), tuple(rf"id~=\pL{{5}}{n}" for n in range(60)), (5000 * "inuse,",)],
+    ids=["many", "large programs", "long"],
+)
+def test_filters_that_would_hold_up_the_engine_are_refused(filters: tuple[str, ...]) -> None:
+    with pytest.raises(Rejected, match=r"too many or too large|more than (8192|64)"):
+        ids(Prune(filters=filters))
+
+
+def test_room_is_made_by_what_was_used_longest_ago() -> None:
+    assert ids(Prune(max_used=141)) == ["old"]
+    assert ids(Prune(max_used=1, reserved=100)) == ["old", "mount"]
+    assert ids(Prune(min_free=DISK.free + 15)) == ["old", "mount"]
+    assert ids(Prune(max_used=1_000)) == []
+
+
+def test_the_default_policy_lets_go_what_is_easily_made_again_first() -> None:
+    """BLD-14."""
+    context = Record(id="context", kind=LOCAL, used_at=NOW - 49 * HOUR_NS, size=5 << 30)
+    first, *others = default_policy(DISK)
+    assert chosen((context, OLD), first, DISK, NOW) == (context,)
+    assert [chosen((context, OLD), rule, DISK, NOW) for rule in others] == [()] * 3
+
+
+def test_a_large_expression_is_not_searched_in_long_descriptions() -> None:
+    steps = [Record(id=str(number), description="ab" * 30_000) for number in range(20)]
+    with pytest.raises(Rejected, match="too large for this much text"):
+        chosen(steps, Prune(filters=("description~=a[ab]{1000}c",)), DISK, NOW)
+    assert len(chosen(steps, Prune(filters=("description~=ba",)), DISK, NOW)) == 20

@@ -1,0 +1,382 @@
+"""The planners of services, on a cluster in memory."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from engine.aggregates.decider import Recorded
+from engine.aggregates.swarm.node import STOPPED
+from engine.aggregates.swarm.service import RemoveService
+from engine.aggregates.swarm.task import Observation, Phase, ReportTask
+from engine.aggregates.values.swarm.cluster import SECOND_NS, Availability
+from engine.errors import Rejected
+from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.swarm.assignment.assignments import Assignments
+from engine.planning.swarm.model import succeeds
+from engine.planning.swarm.networks import create_swarm_network, end_swarm_network
+from engine.planning.swarm.orchestration.orchestrator import plan_service
+from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
+from tests.support.models.cluster_model import ModelSwarm, node_key, spec_of
+
+GLOBAL = {"Global": {}}
+JOB = {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 5}}
+GPUS = {"Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "GPU", "Value": 2}}]}}
+CPU = {"Reservations": {"NanoCPUs": 10**9}}
+
+
+@pytest.fixture
+def model() -> ModelSwarm:
+    return ModelSwarm()
+
+
+@pytest.mark.parametrize(
+    ("fields", "placed", "why"),
+    [
+        ({}, [3, 3, 2], ""),
+        ({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}}, [4, 2, 2], ""),
+        ({"Placement": {"Constraints": ["node.labels.zone != A", "node.ip==192.168.0.0/31"]}}, [0, 8, 0], ""),
+        ({"Placement": {"Platforms": [{"Architecture": "arm64"}]}}, [0, 0, 0], "unsupported platform on 3 nodes"),
+        (
+            {"Placement": {"Platforms": [{"Architecture": "amd64"}], "MaxReplicas": 1}},
+            [1, 1, 1],
+            "max replicas per node limit exceed",
+        ),
+        ({"Resources": GPUS}, [1, 1, 1], "insufficient resources on 3 nodes"),
+        (
+            {"Resources": CPU, "Placement": {"Constraints": ["node.hostname==n0"]}},
+            [2, 0, 0],
+            "scheduling constraints not satisfied on 2 nodes; insufficient resources on 1 node",
+        ),
+        ({"LogDriver": {"Name": "other"}}, [0, 0, 0], "missing plugin on 3 nodes"),
+        (
+            {"EndpointSpec": {"Ports": [{"TargetPort": 1, "PublishedPort": 1, "PublishMode": "host"}]}},
+            [1, 1, 1],
+            "host-mode port already in use on 3 nodes",
+        ),
+    ],
+)
+def test_tasks_are_spread_over_the_nodes_that_fit(model: ModelSwarm, fields: dict, placed: list[int], why: str) -> None:
+    """SWM-14, SWM-15."""
+    model.deploy(replicas=8, **fields)
+    assert model.placed() == placed
+    assert model.errors() == ({f"no suitable node ({why})"} if why else set())
+
+
+def test_a_task_that_waits_gets_the_address_that_another_service_releases(model: ModelSwarm) -> None:
+    model.add_network("net", "10.1.0.0/29")
+    model.deploy(name="first", replicas=2, Networks=[{"Target": "net"}])
+    model.deploy(replicas=3, Networks=[{"Target": "net"}])
+    assert model.errors() == {"network net (10.1.0.0/29): no available addresses on this pool"}
+    model.execute(RemoveService(service_id="first", at=model.now))
+    model.wait()
+    assert len(model.live()) == len(model.views.tasks) == 3
+
+
+def test_an_encrypted_network_needs_nodes_with_wireguard(model: ModelSwarm) -> None:
+    body = CreateNetworkBody(name="net", driver="overlay", options={"encrypted": ""})
+    model.execute(*create_swarm_network(model.views, body, "net", model.now))
+    model.deploy(Networks=[{"Target": "net"}])
+    assert model.errors() == {"no suitable node (no WireGuard for encrypted networks on 3 nodes)"}
+
+
+def test_a_leader_whose_clock_is_behind_does_not_wait_for_it(model: ModelSwarm) -> None:
+    model.now += 3600 * SECOND_NS
+    model.deploy(1, image="bad")
+    model.now, model.behaviour = SECOND_NS, succeeds
+    model.change_node(0)
+    model.wait(6)
+    assert len(model.live()) == 1
+
+
+def test_scaling_in_steps_keeps_the_nodes_even(model: ModelSwarm) -> None:
+    model.deploy(replicas=600)
+    model.deploy(replicas=3)
+    assert (model.placed(), len(model.views.tasks)) == ([1, 1, 1], 3)
+
+
+def test_drain_moves_tasks_and_pause_keeps_them(model: ModelSwarm) -> None:
+    """SWM-21."""
+    model.deploy(replicas=3)
+    model.deploy(name="each", Mode=GLOBAL)
+    model.change_node(0, availability=Availability.DRAIN)
+    model.change_node(1, availability=Availability.PAUSE)
+    model.wait()
+    assert (model.placed(), model.placed("each")) == ([0, 1, 2], [0, 1, 1])
+
+
+def test_an_engine_that_stops_has_time_to_return_and_its_tasks_are_orphaned_after_a_day(model: ModelSwarm) -> None:
+    """SWM-20."""
+    model.deploy(replicas=3)
+    model.down(0, STOPPED)
+    model.wait(14)
+    assert model.placed() == [1, 1, 1]
+    model.wait(2)
+    assert model.placed() == [0, 2, 1]
+    model.wait(86400)
+    assert [task.seen.phase for task in model.views.tasks.of(node_key(0))] == [Phase.ORPHANED]
+
+
+@pytest.mark.parametrize(
+    ("policy", "made"),
+    [
+        ({}, 14),
+        ({"Condition": "none"}, 1),
+        ({"MaxAttempts": 7}, 8),
+        ({"MaxAttempts": 2, "Window": 6 * SECOND_NS}, 14),
+        ({"MaxAttempts": 2, "Window": 11 * SECOND_NS}, 3),
+    ],
+)
+def test_restarts_follow_the_policy(model: ModelSwarm, policy: dict, made: int) -> None:
+    """SWM-13."""
+    model.deploy(image="bad", RestartPolicy=policy)
+    assert (model.web.tasks_made, len(model.views.tasks)) == (made, min(made, 5))
+    model.deploy(RestartPolicy=policy)
+    assert model.images() == ["v1"]
+
+
+def test_a_crash_loop_slows_down_and_an_update_ends_the_wait(model: ModelSwarm) -> None:
+    model.deploy(3600, image="bad")
+    made = model.web.tasks_made
+    model.wait(3600)
+    assert model.web.tasks_made - made == 12
+    model.deploy(1)
+    assert model.images() == ["v1"]
+
+
+@pytest.mark.parametrize(("delay_s", "runs_an_hour"), [(0, 12), (5, 12), (20, 180)])
+def test_tasks_that_succeed_at_once_are_a_crash_loop_unless_their_delay_is_long(
+    model: ModelSwarm, delay_s: int, runs_an_hour: int
+) -> None:
+    model.behaviour = lambda *_: Phase.COMPLETE
+    model.deploy(2400, RestartPolicy={"Delay": delay_s * SECOND_NS})
+    made = model.web.tasks_made
+    model.wait(3600)
+    assert model.web.tasks_made - made == runs_an_hour
+    assert any(is_in_crash_loop(task, model.now) for task in model.views.tasks) == (runs_an_hour == 12)
+
+    model.behaviour = succeeds
+    model.wait(361)
+    assert not any(is_in_crash_loop(task, model.now) for task in model.views.tasks)
+
+
+def test_a_node_on_which_a_service_fails_is_avoided(model: ModelSwarm) -> None:
+    """SWM-23."""
+    model.behaviour = lambda task, _: Phase.FAILED if task.node_id == node_key(0) else Phase.RUNNING
+    model.deploy()
+    assert (model.placed(), model.web.tasks_made) == ([0, 1, 0], 6)
+
+
+def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
+    """SWM-12."""
+    model.deploy(replicas=5)
+    model.deploy(9, replicas=5, image="v2", UpdateConfig={"Parallelism": 2, "Delay": 10 * SECOND_NS})
+    for updated, state in ((2, "updating"), (4, "updating"), (5, "completed")):
+        assert (model.images().count("v2"), model.web.update.state.value) == (updated, state)
+        model.wait(10)
+
+
+@pytest.mark.parametrize(
+    ("policy", "state", "left"),
+    [
+        ({}, "paused", 3),
+        ({"MaxFailureRatio": 0.25}, "paused", 2),
+        ({"Order": "start-first"}, "paused", 4),
+        ({"FailureAction": "continue"}, "completed", 0),
+        ({"FailureAction": "rollback"}, "rollback_completed", 4),
+        ({"FailureAction": "rollback", "Order": "start-first"}, "rollback_completed", 4),
+    ],
+)
+def test_a_failing_update_does_what_its_policy_says(model: ModelSwarm, policy: dict, state: str, left: int) -> None:
+    """SWM-12."""
+    model.deploy(replicas=4)
+    model.deploy(replicas=4, image="bad", UpdateConfig={"Parallelism": 1, **policy})
+    assert (model.web.update.state.value, model.images()) == (state, ["v1"] * left)
+
+
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+def test_a_task_that_fails_right_after_its_start_is_rolled_back_at_once(model: ModelSwarm, order: str) -> None:
+    """SWM-12."""
+    model.deploy(replicas=1)
+    (old,) = model.live()
+    model.deploy(0.1, replicas=1, image="v2", UpdateConfig={"FailureAction": "rollback", "Order": order})
+    (new,) = (task for task in model.live() if task.id != old.id)
+    model.execute(ReportTask(task_id=new.id, at=model.now, node_id=new.node_id, seen=Observation(phase=Phase.FAILED)))
+    model.wait(0.1)
+    assert model.images() == ["v1"]
+    assert (model.live() == [old]) == bool(model.web.update.completed_at) == (order == "start-first")
+    model.wait()
+    assert model.web.update.state.value == "rollback_completed"
+
+
+def test_an_update_is_not_rolled_back_to_a_spec_whose_network_is_gone(model: ModelSwarm) -> None:
+    model.add_network("net", "10.1.0.0/24")
+    model.deploy(Networks=[{"Target": "net"}])
+    model.submit(spec_of(image="bad", UpdateConfig={"FailureAction": "rollback"}))
+    model.execute(*end_swarm_network(model.views.networks.find("net")))
+    model.wait()
+    assert model.web.update.message.endswith("cannot be rolled back: network net not found")
+
+
+def test_a_new_constraint_moves_only_the_tasks_that_break_it(model: ModelSwarm) -> None:
+    model.deploy(replicas=3)
+    model.deploy(replicas=3, Placement={"Constraints": ["node.labels.zone==b"]})
+    assert (model.placed(), model.web.tasks_made) == ([0, 2, 1], 4)
+    model.change_node(1, labels={})
+    model.wait()
+    assert model.placed() == [0, 0, 3]
+
+
+def test_a_plan_is_executed_at_most_once(model: ModelSwarm) -> None:
+    model.submit(spec_of(Mode=JOB))
+    commands = plan_service(model.views, model.web, model.now).commands
+    model.execute(*commands)
+    assert len(model.views.tasks) == 2
+    with pytest.raises(Rejected, match="out of sequence"):
+        model.execute(*commands)
+
+
+def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
+    model.add_network("net", "10.1.0.0/24")
+    model.deploy(Networks=[{"Target": "net"}])
+    assert Assignments(model.views, bytes).of(node_key(1), {}) == {}
+    model.execute(
+        ReportTask(task_id=model.live()[0].id, at=1, node_id=node_key(1), seen=Observation(phase=Phase.FAILED))
+    )
+    assert model.placed() == [1, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"name": "a.b"}, "name must be valid as a DNS name component"),
+        ({"image": "A"}, "is not a valid repository/tag"),
+        ({"replicas": 10**9}, "at most 20000"),
+        ({"Mode": GLOBAL}, "service mode change is not allowed"),
+        ({"Mode": JOB, "UpdateConfig": {}}, "Jobs may not have an update config"),
+        ({"Placement": {"Constraints": ["zone=a"]}}, "constraint expected one operator"),
+        ({"Resources": {"Limits": {"MemoryBytes": 1}}}, "Must be at least 4MiB"),
+        ({"EndpointSpec": {"Mode": "dnsrr", "Ports": [{"TargetPort": 1}]}}, "can't be used with dnsrr mode"),
+        ({"ContainerSpec": {"Image": "a", "Hostname": "{{.Node.Name}}"}}, "can't evaluate field Name"),
+        ({"ContainerSpec": {"Image": "a", "Env": ["A=" + '{{""' * 100_000]}}, "unclosed action"),
+        ({"ContainerSpec": {"Image": "a", "Hostname": "{{range 999}}{{end}}"}}, "too many steps"),
+        *(
+            ({"ContainerSpec": {"Image": "a", "Privileges": {"CredentialSpec": dict.fromkeys(kinds, "x")}}}, words)
+            for kinds, words in (
+                ((), 'invalid CredentialSpec: must either provide "file", "registry", or "config"'),
+                (("File", "Registry"), 'both "file" and "registry" credential specs'),
+                (("File", "Registry", "Config"), 'both "config", "file", and "registry" credential specs'),
+                (("Config",), "references config 'x', but that config isn't in config references with RuntimeTarget"),
+            )
+        ),
+        ({"ContainerSpec": {"Image": "a", "Configs": [{}]}}, "either File or Runtime should be set"),
+        ({"ContainerSpec": {"Image": "a", "Configs": [{"File": {}, "Runtime": {}}]}}, "both File and Runtime"),
+        ({"Runtime": "attachment"}, "not implemented"),
+        ({"Runtime": "plugin"}, "mismatched Runtime"),
+    ],
+)
+def test_a_bad_spec_is_refused(model: ModelSwarm, fields: dict, words: str) -> None:
+    model.deploy()
+    with pytest.raises(Rejected, match=words):
+        model.deploy(**fields)
+
+
+# -- any story ---------------------------------------------------------------------------------------------------------
+
+NUMBERS = st.integers(0, 2)
+SHARED = {
+    "image": st.sampled_from(["v1", "v2", "bad", "slow"]),
+    "Networks": st.sampled_from([[], [{"Target": "net"}]]),
+    "Resources": st.sampled_from([{}, CPU]),
+    "RestartPolicy": st.sampled_from([{}, {"MaxAttempts": 1}, {"Condition": "none"}]),
+    "Placement": st.sampled_from([{}, {"MaxReplicas": 1}, {"Constraints": ["node.labels.zone==b"]}]),
+}
+UPDATES = st.fixed_dictionaries(
+    {
+        "Parallelism": NUMBERS,
+        "Delay": st.sampled_from([0, SECOND_NS]),
+        "Order": st.sampled_from(["stop-first", "start-first"]),
+        "FailureAction": st.sampled_from(["pause", "continue", "rollback"]),
+    }
+)
+SPECS = st.one_of(
+    st.builds(spec_of, replicas=st.integers(0, 5), UpdateConfig=UPDATES, **SHARED),
+    st.builds(spec_of, name=st.just("each"), Mode=st.just(GLOBAL), UpdateConfig=UPDATES, **SHARED),
+    st.builds(spec_of, name=st.just("job"), Mode=st.just(JOB), **SHARED),
+)
+STEPS = st.one_of(
+    *[st.tuples(st.just("submit"), st.fixed_dictionaries({"spec": SPECS})) for _ in range(2)],
+    st.tuples(st.sampled_from(["up", "down"]), st.fixed_dictionaries({"number": NUMBERS})),
+    st.tuples(
+        st.just("change_node"),
+        st.fixed_dictionaries({"number": NUMBERS, "availability": st.sampled_from(Availability)}),
+    ),
+    st.tuples(st.just("wait"), st.fixed_dictionaries({"seconds": st.integers(0, 12)})),
+    st.tuples(st.sampled_from(["plan", "obey"]), st.just({})),
+)
+STORIES = st.lists(STEPS, min_size=8, max_size=30)
+EXAMPLES = settings(
+    max_examples=int(os.environ.get("SERVICE_STORIES", 60)),
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=list(HealthCheck),
+)
+
+
+class CheckedSwarm(ModelSwarm):
+    """Checks after each transaction that nothing is given twice."""
+
+    def follow(self, transaction: list[Recorded]) -> None:
+        super().follow(transaction)
+        assert len(self.log) < 5000, "the planners do not come to rest"
+        placed = [task for task in self.views.tasks if task.occupies]
+        held = [*(task.addresses for task in placed), *(service.vips for service in self.views.services)]
+        addresses = [each["net"] for each in held if each]
+        completions = [(task.revision, task.slot) for task in self.views.tasks.of("job") if task.is_wanted]
+        assert (len(addresses), len(completions)) == (len(set(addresses)), len(set(completions)))
+        assert max(Counter(task.node_id for task in placed if task.claims).values(), default=0) <= 2
+
+
+def lived(story: list[tuple[str, dict]]) -> ModelSwarm:
+    model = CheckedSwarm()
+    model.add_network("net", "10.1.0.0/28")
+    for verb, arguments in story:
+        getattr(model, verb)(**arguments)
+    return model
+
+
+@EXAMPLES
+@given(STORIES, st.data())
+def test_a_new_leader_continues_any_prefix_of_the_log_to_the_same_end(story: list, data: st.DataObject) -> None:
+    first, second = lived(story), ModelSwarm(0)
+    begun, now = len(first.log), first.now
+    first.wait(30)
+    for transaction in first.log[: data.draw(st.integers(begun, len(first.log)))]:
+        second.follow(transaction)
+    for view in second.views.all():  # as after a restart
+        view.restore(msgspec.msgpack.encode(view.dump()))
+    second.now = max(second.now, now)
+    second.settle(first.now)
+    assert second.log == first.log
+
+
+@EXAMPLES
+@given(STORIES)
+def test_after_any_story_what_is_asked_for_runs_and_can_be_removed(story: list) -> None:
+    model = lived(story)
+    for number in range(3):
+        model.up(number)
+        model.change_node(number, availability=Availability.ACTIVE)
+    for fields in ({"replicas": 3}, {"name": "each", "Mode": GLOBAL}, {"name": "job", "Mode": JOB}):
+        model.deploy(**fields)
+    assert (model.images(), model.placed("each")) == (["v1"] * 3, [1, 1, 1])
+    assert sum(task.occupies for task in model.views.tasks) == 6
+    assert [task.seen.phase for task in model.views.tasks.of("job")] == [Phase.COMPLETE] * 5
+    model.execute(*(RemoveService(service_id=each.id, at=model.now) for each in model.views.services))
+    model.wait()
+    assert (len(model.views.services), len(model.views.tasks), len(model.views.tasks.addresses("net"))) == (0, 0, 0)

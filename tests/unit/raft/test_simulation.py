@@ -1,0 +1,58 @@
+"""Clusters of cores by seed. `python -m tests.unit.raft.simulation SEED` repeats one; `make simulate-raft` runs
+many."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.raft.linearizable import NEVER, Operation, is_linearizable
+from tests.unit.raft.simulation import run
+
+SEEDS = 1000
+FOUND = {
+    "no leader after one had committed its own removal and was restarted": (16993, 60761, 87491, 95260, 96462),
+    "the simulation compacted a log while a snapshot was being installed": (35235, 51235, 54759, 65318),
+    "the checker looked for an entry that nobody had applied": (33191,),
+}
+
+
+@pytest.mark.parametrize("fault", FOUND)
+def test_seeds_that_once_failed_pass(fault: str) -> None:
+    assert [one for one in map(run, FOUND[fault]) if one.wrong] == []
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, 100))
+def test_whatever_goes_wrong_members_agree_and_recover(first: int) -> None:
+    """Lost, delayed, duplicated and interrupted messages; pauses; deaths before and after the disk; changes of
+    membership."""
+    assert [one for one in map(run, range(first, first + 100)) if one.wrong] == []
+
+
+def test_a_leaders_own_state_is_found_out_as_a_wrong_read() -> None:
+    """A leader that was paused does not know that it was replaced. This tests the checker."""
+    wrong = [one.wrong for one in (run(seed, reads="own state") for seed in range(100)) if one.wrong]
+    assert wrong
+    assert all("no single register" in one for one in wrong)
+
+
+def write(called: int, answered: int, value: str) -> Operation:
+    return Operation(called, answered, True, value)
+
+
+def read(called: int, answered: int, value: str) -> Operation:
+    return Operation(called, answered, False, value)
+
+
+@pytest.mark.parametrize(
+    ("history", "fine"),
+    [
+        ([write(1, 2, "a"), read(3, 4, "a")], True),
+        ([write(1, 2, "a"), read(3, 4, "")], False),
+        ([write(1, 4, "a"), read(2, 3, "")], True),
+        ([write(1, 9, "a"), read(2, 3, "a"), read(4, 5, "")], False),  # seen, and then unseen
+        ([write(1, NEVER, "a"), read(2, 3, ""), read(4, 5, "a")], True),
+        ([write(1, NEVER, "a"), write(2, 3, "b"), read(4, 5, "a"), read(6, 7, "b")], False),
+    ],
+)
+def test_histories_are_judged(history: list[Operation], fine: bool) -> None:
+    assert is_linearizable(history, "") == fine

@@ -1,0 +1,109 @@
+"""Entries in the log's own file: what readers see, what is replaced, and what a restart finds."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from engine.eventlog.codec import EventCodec
+from engine.eventlog.mapper import EventMapper
+from engine.eventlog.write.store import LogStore
+from engine.raft.core.messages import NOBODY, Change, ChangeKind, Configuration, Entry, HardState, PeerID
+from engine.raft.storage import ClusterRecorder, encode_rows
+from replay.verify.hash_chain import verify
+
+ONE, TWO = PeerID(1), PeerID(2)
+
+
+@contextlib.contextmanager
+def opened(directory: Path) -> Iterator[ClusterRecorder]:
+    store = LogStore(directory / "events.db", EventMapper(EventCodec((), {})), ClusterRecorder)
+    recorder = store.log_recorder
+    assert isinstance(recorder, ClusterRecorder)
+    recorder.open()
+    yield recorder
+    recorder.close()
+    store.close()
+
+
+def entry(term: int, index: int, *rows: tuple[str, int]) -> Entry:
+    stored = [(stream, version, "counter.added@1", b"%d" % term) for stream, version in rows]
+    return Entry(term, index, encode_rows(stored) if stored else b"")
+
+
+def test_what_another_leader_replaced_leaves_no_trace(tmp_path: Path) -> None:
+    with opened(tmp_path) as recorder:
+        recorder.found(ONE)
+        recorder.write([entry(1, 2, ("a", 1)), entry(1, 3, ("a", 2), ("b", 1))], HardState(1, ONE, 1))
+        recorder.show(2)
+        assert (recorder.position, recorder.tail.position) == (1, 3)
+        assert recorder.rows_after(0, 9) == recorder.rows_of("a", 0)
+        assert recorder.last_version("a") == 1
+        seal = recorder.seal_of(3, 1)
+        recorder.write([entry(2, 3, ("a", 2)), entry(2, 4)], HardState(2, NOBODY, 2))
+        assert recorder.seal_of(3, 1) == b""
+        assert recorder.seal_of(3, 2) not in (b"", seal)
+        recorder.show(3)
+        assert [row[1:3] for row in recorder.rows_after(0, 9)] == [("a", 1), ("a", 2)]
+    assert not verify(tmp_path / "events.db").findings
+
+
+def test_a_restart_finds_terms_members_and_the_uncommitted_tail(tmp_path: Path) -> None:
+    joined = Entry(2, 4, b"", (Change(ChangeKind.ADD_LEARNER, TWO),))
+    with opened(tmp_path) as recorder:
+        recorder.found(ONE)
+        recorder.write([entry(1, 2, ("a", 1)), entry(2, 3, ("a", 2)), joined], HardState(2, ONE, 3))
+    with opened(tmp_path) as recorder:
+        log = recorder.log()
+        assert [log.term(index) for index in range(6)] == [0, 1, 1, 2, 2, None]
+        assert (log.committed, log.last, recorder.position) == (3, 4, 2)
+        assert log.entries(1, 4) != ()
+        assert log.entries(4, 4) == (joined,)
+        assert recorder.configuration() == Configuration((ONE,))
+        assert recorder.hard_state == HardState(2, ONE, 3)
+        recorder.show(4)
+        assert recorder.configuration() == Configuration((ONE,), (TWO,))
+
+
+def test_a_commit_is_written_down_before_views_stand_on_it(tmp_path: Path) -> None:
+    with opened(tmp_path) as recorder:
+        recorder.found(ONE)
+        recorder.write([entry(1, 2, ("a", 1))], HardState(1, ONE, 1))
+        recorder.show(2)
+        recorder.confirm(1)
+        recorder.write([entry(1, 3, ("a", 2))], HardState(1, ONE, 1))  # decided before it was known here
+    with opened(tmp_path) as recorder:
+        assert recorder.position == 1
+
+
+def test_a_committed_entry_is_never_taken_back(tmp_path: Path) -> None:
+    with opened(tmp_path) as recorder:
+        recorder.found(ONE)
+        with pytest.raises(AssertionError, match="committed"):
+            recorder.write([entry(2, 1, ("a", 1))], HardState(2, ONE, 1))
+
+
+def test_entries_read_back_are_those_that_were_written(tmp_path: Path) -> None:
+    """Random appends and replacements, compared with a list."""
+    draw, model, versions = random.Random(5), [Entry(1, 1, b"", (Change(ChangeKind.ADD_VOTER, ONE),))], 0
+    with opened(tmp_path) as recorder:
+        recorder.found(ONE)
+        for term in range(2, 40):
+            first = draw.randrange(recorder.shown, len(model) + 1) + 1
+            made = []
+            for index in range(first, first + draw.randrange(1, 5)):
+                versions += 2
+                rows = [("s", versions), ("s", versions + 1)][: draw.randrange(3)]
+                made.append(entry(term, index, *rows))
+            recorder.write(made, HardState(term, ONE, 1))
+            model[first - 1 :] = made
+            for index in range(recorder.shown + 1, draw.randrange(recorder.shown, len(model) + 1) + 1):
+                recorder.show(index)
+            begin = draw.randrange(1, len(model) + 1)
+            assert list(recorder.entries(begin, len(model), 0)) == model[begin - 1 :]
+            assert recorder.entries(begin, len(model), 1) == (model[begin - 1],) or not model[begin - 1].data
+    assert not verify(tmp_path / "events.db").findings

@@ -1,0 +1,78 @@
+"""`replay` with a log whose history is archived by the engine's own worker, in a copied folder."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.catalog import ALL_DECIDERS
+from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.write.application import Application
+from replay.cli.main import main
+from tests.support.models.counter import SteppingClock
+from tests.support.models.story import WEB, tell
+
+
+@pytest.fixture(scope="module")
+def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path, dict[str, int]]:
+    """Return the same history, with and without an archive."""
+    directory, unsealed, copied = (tmp_path_factory.mktemp(name) for name in ("story", "unsealed", "copied"))
+    marks = trio.run(tell, directory)
+    shutil.copy(directory / "events.db", unsealed / "events.db")
+
+    async def seal() -> None:
+        clock = SteppingClock()
+        async with Application(directory, deciders=ALL_DECIDERS, clock=clock).running() as application:
+            policy = Policy(kept_events=5, segment_events=12, low_days=0)
+            await Keeper(application, directory / "events.db", policy, clock).look()
+            assert len(application.archive.segments) == 2
+
+    trio.run(seal)
+    shutil.copy(directory / "events.db", copied / "events.db")
+    shutil.copytree(directory / "archive", copied / "archive")
+    return unsealed, copied, marks
+
+
+QUESTIONS: list[tuple[str, ...]] = [
+    ("log", "--until", "END"),
+    ("log", "--until", "END", "-n", "30"),
+    ("log", "--object", "web"),
+    ("show", WEB),
+    ("at", "MARK", "ps", "-a"),
+    ("at", "MARK", "inspect", "web"),
+    ("diff", "MARK", "now"),
+    ("why", "web"),
+    ("blame", "web", "status"),
+    ("bisect", "web", "status=exited"),
+]
+
+
+@pytest.mark.parametrize("question", QUESTIONS, ids=" ".join)
+def test_sealed_history_answers_as_unsealed_does(
+    both: tuple[Path, Path, dict[str, int]], question: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
+    unsealed, copied, marks = both
+    known = {"MARK": str(marks["web runs"]), "END": str(marks["end"])}
+    words = [known.get(word, word) for word in question]
+
+    def answer(path: Path) -> Any:
+        code = main(["--log", str(path), *words, "--json"])
+        out, complaint = capsys.readouterr()
+        assert code == 0, complaint
+        return [line for line in out.splitlines() if '"file_bytes"' not in line and '"size' not in line]
+
+    assert answer(copied) == answer(unsealed)
+
+
+def test_the_log_tells_of_its_own_sealing_and_is_whole(
+    both: tuple[Path, Path, dict[str, int]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    _, copied, marks = both
+    assert main(["--log", str(copied), "log", "--all", "--since", str(marks["end"])]) == 0
+    said = capsys.readouterr().out
+    assert "sealed, up to @12" in said and "the archive reactor" in said
+    assert main(["--log", str(copied), "verify"]) == 0

@@ -1,0 +1,124 @@
+"""`replay` for services and tasks, on the logs of three simulated engines of which one was drained."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.simulation.faults import SimulatedClock
+from tests.simulation.lives import IMAGE
+from tests.simulation.swarm.swarm import Swarm, must, play
+from tests.unit.replay.conftest import Replay
+
+BEFORE = str(SimulatedClock.BEGAN_NS // 10**9 + 19)
+
+
+async def day(swarm: Swarm) -> None:
+    manager = swarm.hosts[0]
+    await swarm.found(1, 2)
+    await swarm.come_to_rest()
+    for name, replicas, template in (
+        ("web", 6, {}),
+        ("big", 3, {"Resources": {"Reservations": {"MemoryBytes": 5 << 30}}}),
+        (
+            "bad",
+            1,
+            {
+                "ContainerSpec": {"Image": IMAGE, "Args": ["act", "1", "3", "143", "0"]},
+                "RestartPolicy": {"MaxAttempts": 1},
+            },
+        ),
+    ):
+        task = {"ContainerSpec": {"Image": IMAGE}, **template}
+        spec = {"Name": name, "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": replicas}}}
+        await must(manager, "POST", "/services/create", spec)
+    await trio.sleep_until(20)
+    await must(manager, "POST", "/nodes/host2/update?version=1", {"Role": "worker", "Availability": "drain"})
+    await trio.sleep(20)
+
+
+@pytest.fixture(scope="module")
+def roots(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    return [host.disk for host in play(tmp_path_factory.mktemp("tasks"), 3, day).hosts]
+
+
+@pytest.fixture
+def replay(roots: list[Path], capsys: pytest.CaptureFixture[str]) -> Replay:
+    return Replay(roots[0], {}, capsys)
+
+
+def places(replay: Replay, moment: str) -> dict[str, str]:
+    names = {name: replay.json("at", moment, "inspect", name)["id"] for name in ("web", "big")}
+    tasks = [one for one in replay.json("at", moment, "tasks") if one["desired"] in ("ready", "running")]
+    return {
+        f"{name}.{one['slot']}": one["node_id"] for one in tasks for name in names if names[name] == one["service_id"]
+    }
+
+
+def test_what_if_foretells_the_drain(replay: Replay) -> None:
+    """WIN-25."""
+    moves = replay.json("fork", BEFORE, "--what-if", "node update --availability drain host2")["tasks"]
+    assert [one["would"] for one in moves] == ["not fit", "move", "move"]
+    assert "insufficient resources on 2 nodes" in moves[0]["detail"]
+    assert places(replay, BEFORE) | {one["task"]: one["after"] for one in moves} == places(replay, "now")
+
+
+@pytest.mark.parametrize(
+    ("words", "told"),
+    [
+        ("service scale web=7", r"web\.7 +start +host"),
+        ("service update --image app:v2 web", r"(with app:v2.*){6}"),
+        ("service update --reserve-memory 9g web", "not fit .*insufficient resources"),
+        ("service update --constraint-add node.hostname==host3 web", r"move +host1 \S+ +host3"),
+        ("service rm big", r"(big\.\d +stop.*){3}"),
+        ("node update --label-add a=b host1", "No task would change"),
+        ("node fail host3", "move +host3"),
+        ("node fail host1", "Too few managers"),
+        ("node rm host3", "would be refused: .*is not down"),
+        ("service rollback nope", "would be refused: service nope not found"),
+        ("service scale web=many", "'many' is no number of tasks"),
+        ("service update --env-add A=1 web", "unrecognized arguments"),
+    ],
+)
+def test_other_changes_can_be_looked_at(replay: Replay, words: str, told: str) -> None:
+    assert re.search(told, replay("fork", BEFORE, "--what-if", words) + replay.complaint, re.DOTALL)
+
+
+def test_why_says_who_made_a_task_move(replay: Replay) -> None:
+    before, now = places(replay, BEFORE), places(replay, "now")
+    told = replay.json("why", next(name for name in now if now[name] not in ("", before[name])))
+    assert "has been running on node host" in told["verdict"]
+    assert re.search(r"because its node is drained\. root set node host2 \S+ to drain", told["facts"]["replaces"])
+    former = re.search(r"\((\w+)\)", told["facts"]["replaces"])[1]
+    assert replay.json("why", former)["facts"]["replaced by"] == told["verdict"]
+    assert "add that one with --log" in replay("why", former)
+
+
+def test_why_follows_a_task_into_the_log_of_its_node(replay: Replay, roots: list[Path]) -> None:
+    told = replay.json("why", "bad.1", *(f"--log={root}" for root in roots))
+    assert re.search(r"failed on node .*non-zero exit \(3\).*does not replace it", told["verdict"])
+    assert told["facts"]["container"].startswith("bad.1.")
+
+
+def test_a_service_that_lacks_tasks_says_why(replay: Replay) -> None:
+    assert re.search("has 2 of 3 tasks running.*insufficient resources", replay("why", "big"))
+    assert replay.json("why", "big")["facts"]["requires"].endswith("of memory")
+    assert "its node is drained" in replay.json("why", "web")["facts"]["last ended"]
+    assert "That happened 2 times in this service" in replay("why")
+    assert re.search("big +replicated +3/3", replay("at", BEFORE, "services"))
+    assert re.search(r"big\.\d .*Pending .*no suitable node", replay("at", "now", "tasks"))
+
+
+def test_the_page_has_each_task_under_its_node(replay: Replay) -> None:
+    data = re.search(r'type="application/json">(.*?)</script>', replay("report", "-o", "-"))[1]
+    lanes = [lane for lane in json.loads(data)["lanes"] if lane["kind"] == "task" and lane["label"].startswith("big.")]
+    assert sorted(lane["group"][:10] for lane in lanes) == ["", "node host1", "node host2", "node host3"]
+
+
+def test_the_saved_views_of_services_are_those_that_the_log_yields(replay: Replay) -> None:
+    assert "note" not in replay("verify")
+    assert replay.code == 0
